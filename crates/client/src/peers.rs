@@ -55,6 +55,14 @@ impl Session {
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
+    /// Has the next calls use new connections to the gateway. A connection from an address that this machine has lost gives no
+    /// error: it is silent until its keep-alive fails.
+    pub fn reconnect(&self) {
+        if let Ok(transport) = self.peers_transport() {
+            transport.reconnect();
+        }
+    }
+
     /// Says which of the sessions that this machine serves have ended.
     pub async fn check_sessions(
         &self,

@@ -1,6 +1,10 @@
 //! The network interfaces of this machine, and what they are for, as far as their names tell.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+/// How often the addresses are compared with those before.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// What an interface leads to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,6 +46,15 @@ impl Interface {
 pub fn interfaces() -> Vec<Interface> {
     let found = if_addrs::get_if_addrs().unwrap_or_default();
     found.into_iter().map(|it| Interface::new(&it.name, it.ip())).collect()
+}
+
+/// Waits until this machine has other addresses than `before`. Link-local ones of IPv6 do not count: each container brings one.
+pub async fn network_changed(before: &[Interface]) {
+    let counts =
+        |it: &&Interface| !matches!(it.address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    while interfaces().iter().filter(counts).eq(before.iter().filter(counts)) {
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
 }
 
 /// The address of this machine from which another one is reached. Nothing is sent.

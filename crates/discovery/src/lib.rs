@@ -18,7 +18,7 @@ use coffer_model::id::ClusterId;
 use mdns_sd::{IfKind, ServiceDaemon, ServiceEvent, ServiceInfo, TxtProperties};
 use tokio::time::{Instant, timeout_at};
 
-pub use interfaces::{Interface, Use, interfaces, leading_to};
+pub use interfaces::{Interface, Use, interfaces, leading_to, network_changed};
 
 const SERVICE: &str = "_coffer._tcp.local.";
 const VERSION: &str = "1";

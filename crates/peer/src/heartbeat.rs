@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coffer_client::{CacheState, ClientError, Session};
+use coffer_discovery::{interfaces, network_changed};
 use coffer_model::id::InodeId;
 use coffer_proto::FILES_PER_PEER;
 use coffer_proto::v1 as pb;
@@ -16,8 +17,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::PeerOptions;
 use crate::addresses::reachable;
 
-/// How often it is looked whether the addresses are still the same.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// The shortest pause between two calls, whatever the cluster asks for.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// How long the cluster may take to answer. Then it is called again.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 /// When to call where nobody has said so.
@@ -57,20 +58,35 @@ pub(crate) struct Heartbeat {
 impl Heartbeat {
     /// Calls until it is time to stop, and says goodbye; or until the session has ended.
     pub(crate) async fn run(mut self, shutdown: Shutdown) -> Result<(), ClientError> {
-        let (mut told, mut known) = (Vec::new(), false);
+        loop {
+            let network = interfaces();
+            tokio::select! {
+                () = shutdown.cancelled() => return self.leave().await,
+                () = network_changed(&network) => self.session.reconnect(),
+                refusal = self.repeat() => return Err(refusal),
+            }
+        }
+    }
+
+    /// Calls with the present addresses until the cluster refuses for good.
+    async fn repeat(&mut self) -> ClientError {
+        // The files that the leader knows of.
+        let mut told = None;
         let mut is_refused = false;
         loop {
             let addresses = reachable(self.address, self.session.is_on_loopback());
             let files = self.files();
-            let is_changed = !known || told != files;
+            let is_changed = told.as_ref() != Some(&files);
             let request = self.request(&addresses, is_changed.then_some(&files), false);
             let next = match timeout(ANSWER_WITHIN, self.session.heartbeat(request)).await {
                 Ok(Ok(answer)) => {
                     self.clock.learn(answer.time_ms);
-                    (told, known, is_refused) = (files, answer.known, false);
-                    let next = Duration::from_millis(answer.next_ms.into());
-                    // A leader that does not know the files yet is told of them at once.
-                    if known { next.clamp(LOOK_EVERY, NEXT * 12) } else { Duration::ZERO }
+                    (told, is_refused) = (answer.known.then_some(files), false);
+                    if !answer.known && !is_changed {
+                        // A new leader is told of the files at once.
+                        continue;
+                    }
+                    Duration::from_millis(answer.next_ms.into()).clamp(PAUSE_MIN, NEXT * 12)
                 }
                 Ok(Err(error)) if error.is_temporary() => {
                     if !std::mem::replace(&mut is_refused, true) {
@@ -78,23 +94,17 @@ impl Heartbeat {
                     }
                     NEXT
                 }
-                Ok(Err(error)) => return Err(error),
-                Err(_) => LOOK_EVERY,
+                Ok(Err(error)) => return error,
+                Err(_) => {
+                    // A router may have forgotten the connection while this machine slept.
+                    self.session.reconnect();
+                    PAUSE_MIN
+                }
             };
-            let due = Instant::now() + next;
-            while Instant::now() < due {
-                tokio::select! {
-                    () = shutdown.cancelled() => return self.leave().await,
-                    // A new file is told of at once.
-                    Ok(()) = self.cache.changed() => break,
-                    () = sleep(LOOK_EVERY.min(due.saturating_duration_since(Instant::now()))) => {}
-                }
-                if reachable(self.address, self.session.is_on_loopback()) != addresses {
-                    break;
-                }
-            }
-            if shutdown.is_cancelled() {
-                return self.leave().await;
+            tokio::select! {
+                // A new file is told of at once.
+                Ok(()) = self.cache.changed() => {}
+                () = sleep(next) => {}
             }
         }
     }

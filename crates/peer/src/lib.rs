@@ -6,6 +6,7 @@
 //! this machine only, and a metadata member's word on the session that is never older than two seconds.
 
 mod addresses;
+mod announcement;
 mod heartbeat;
 mod lending;
 mod serve;
@@ -33,6 +34,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tonic::service::Routes;
 
+pub use crate::announcement::announce_gateway;
 use crate::heartbeat::{Clock, Heartbeat};
 use crate::lending::Lending;
 pub use crate::lending::free_bytes;

@@ -4,12 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coffer_client::transport::own_network;
 use coffer_client::{ClientError, Session};
-use coffer_discovery::{
-    Announcement, Announcing, Reach, Use, announce, browse, interfaces, leading_to,
-};
-use coffer_peer::{PORT, PeerError, PeerOptions, Ready};
+use coffer_peer::{PORT, PeerError, PeerOptions, Ready, announce_gateway};
 use coffer_proto::v1::watch_peers_response::Event;
 use coffer_service::shutdown::Shutdown;
 use coffer_service::telemetry::{self, LogFormat};
@@ -27,10 +23,6 @@ const LOGIN_EVERY: Duration = Duration::from_secs(2);
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
 /// Chunks are kept up to this much where nobody says otherwise, or a tenth of what is free.
 const CACHE_BYTES: u64 = 10 << 30;
-/// Machines that announce one gateway; more would only make noise.
-const ANNOUNCERS_MAX: usize = 3;
-const LISTEN_FOR: Duration = Duration::from_secs(2);
-const ANNOUNCE_AGAIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Peer {
@@ -92,7 +84,7 @@ impl Peer {
             let options = self.options(&session)?;
             let part = shutdown.child();
             if !self.no_announce {
-                part.spawn("announcement", announced(session.clone(), part.clone()));
+                part.spawn("announcement", announce_gateway(session.clone(), part.clone()));
             }
             part.spawn("messages", tell_of_messages(session.clone(), part.clone()));
             let user = session.name().clone();
@@ -172,42 +164,4 @@ async fn tell_of_messages(session: Session, shutdown: Shutdown) {
             Err(_) => wait(&shutdown, AGAIN_AFTER).await,
         }
     }
-}
-
-/// Announces the gateway that the session uses to who is on the same network, if it is a private one.
-async fn announced(session: Session, shutdown: Shutdown) {
-    let Some((announcement, reach)) = what_to_announce(&session) else { return };
-    let mut announcing: Option<Announcing> = None;
-    while !shutdown.is_cancelled() {
-        let heard = browse(LISTEN_FOR, |id| *id == session.cluster()).await.unwrap_or_default();
-        let own = announcing.as_ref().map(|own| own.instance.as_str());
-        let others = heard.iter().filter(|it| Some(it.instance.as_str()) != own);
-        let before = others.filter(|it| {
-            // Who has the lowest names goes on.
-            it.announcement == announcement && own.is_none_or(|own| it.instance.as_str() < own)
-        });
-        match (before.count() >= ANNOUNCERS_MAX, &announcing) {
-            (true, _) => announcing = None,
-            (false, Some(_)) => {}
-            (false, None) => match announce(&announcement, &reach) {
-                Ok(made) => announcing = Some(made),
-                Err(error) => {
-                    tracing::debug!(%error, "the cluster is not announced");
-                    return;
-                }
-            },
-        }
-        wait(&shutdown, ANNOUNCE_AGAIN).await;
-    }
-}
-
-fn what_to_announce(session: &Session) -> Option<(Announcement, Reach)> {
-    let (server, server_name) = session.gateway();
-    // A name is looked up by whoever hears it; what it means here says whether it is one of this network.
-    let address = std::net::ToSocketAddrs::to_socket_addrs(&server.as_str()).ok()?.next()?;
-    let own = leading_to(address).filter(|_| own_network(address.ip()))?;
-    let containers = interfaces().into_iter().filter(|it| it.used_for == Use::Containers);
-    let reach = containers.map(|it| it.address).chain([own]).collect();
-    let announcement = Announcement { cluster: session.cluster(), at: server, server_name };
-    Some((announcement, Reach::Only(reach)))
 }

@@ -35,7 +35,7 @@ const SERVERS_MAX: usize = 64;
 
 /// A transport through a gateway, or whichever of several answers.
 pub struct GatewayTransport {
-    servers: Servers,
+    pub(super) servers: Servers,
     /// Connections for chunks take turns.
     next: AtomicUsize,
     repeats: Repeats,

@@ -25,6 +25,8 @@ pub trait PeersTransport: Send + Sync {
     fn gateway(&self) -> (String, Option<String>) {
         Default::default()
     }
+    /// Has the next calls use new connections.
+    fn reconnect(&self) {}
     /// Says that this machine is there.
     fn heartbeat<'a>(
         &'a self,
@@ -68,6 +70,10 @@ fn client(connections: &Connections) -> PeersServiceClient<Channel> {
 }
 
 impl PeersTransport for GatewayTransport {
+    fn reconnect(&self) {
+        self.servers.reconnect();
+    }
+
     fn gateway(&self) -> (String, Option<String>) {
         let (address, name) = self.server();
         (address.to_owned(), Some(name.to_owned()).filter(|name| *name != host_of(address)))

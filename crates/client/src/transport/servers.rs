@@ -46,6 +46,14 @@ impl Connections {
     }
 }
 
+impl Server {
+    fn reconnect(&self, tls: &Arc<ClientConfig>) {
+        if let Ok(anew) = Connections::to(&self.address, &self.name, tls) {
+            *self.connections.write().unwrap_or_else(PoisonError::into_inner) = anew;
+        }
+    }
+}
+
 impl Servers {
     /// `addresses` has `host:port`s with commas between. Nothing is connected yet.
     pub(super) fn new(
@@ -92,15 +100,17 @@ impl Servers {
         self.servers.len().max(CLOCKS_ASKED_MIN)
     }
 
+    /// Has the next calls use new connections. Calls that are under way keep theirs.
+    pub(super) fn reconnect(&self) {
+        self.servers.iter().for_each(|server| server.reconnect(&self.tls));
+    }
+
     /// Takes the next server after one that failed, if another one may do better.
     pub(super) fn failed(&self, number: usize, failure: &Status) {
         let is_of_time = is_of_another_time(failure);
         if is_of_time {
             // The same address may lead to another gateway.
-            let Server { address, name, connections } = &self.servers[number];
-            if let Ok(anew) = Connections::to(address, name, &self.tls) {
-                *connections.write().unwrap_or_else(PoisonError::into_inner) = anew;
-            }
+            self.servers[number].reconnect(&self.tls);
         }
         if is_of_time || is_retryable(failure) {
             let next = (number + 1) % self.servers.len();

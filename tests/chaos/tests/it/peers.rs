@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use coffer_chaos::networks::Networks;
 use coffer_chaos::{Cluster, coffer_binary, noise, password, wait_for};
@@ -31,6 +31,8 @@ use tonic::{Code, Request, Response, Status};
 use crate::api::{channel, with_proof};
 
 const MIB: usize = 1 << 20;
+/// What docs/peers.md promises of a machine with a new address.
+const MOVED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A `coffer peer`, until it is dropped.
 struct Peer(Child);
@@ -97,7 +99,7 @@ fn a_machine_serves_who_may_read_and_nobody_else() {
     cluster.coffer("alice", &["share", "/alice/d", "bob"]).unwrap();
     cluster.coffer("carol", &["mkdir", "/carol/d"]).unwrap();
     cluster.coffer("carol", &["share", "/carol/d", "bob"]).unwrap();
-    let shared = std::time::Instant::now();
+    let shared = Instant::now();
     assert_eq!(users(&cluster.coffer("bob", &["peers", "--json"]).unwrap()), ["alice"]);
 
     let to = to.to_str().unwrap();
@@ -308,7 +310,7 @@ fn machines_on_one_network_find_each_other() {
     let by_address = ["--server", "10.88.0.1:7420", "--ca", authority.to_str().unwrap()];
     alice.coffer(&[&["register", "alice"][..], &by_address].concat());
     assert_eq!(bob.coffer(&["discover", "--json"]).trim(), "[]");
-    let _peer = Peer::start(alice.command(&["peer", "--visible"]));
+    let peer = Peer::start(alice.command(&["peer", "--visible"]));
     let found = wait_for("the cluster to be announced", || {
         let found: Value = serde_json::from_str(&bob.coffer(&["discover", "--json"]))?;
         Ok(found[0]["cluster"].as_str().map(str::to_owned))
@@ -345,4 +347,25 @@ fn machines_on_one_network_find_each_other() {
         Ok((users(&bob.coffer(&["peers", "--json"])) == ["alice"]).then_some(()))
     })
     .unwrap();
+
+    // The machine gets another address, as in another wireless network. Its connections are silent from then on.
+    networks.ip("alice", "address del 10.88.0.2/24 dev eth0").unwrap();
+    networks.ip("alice", "address add 10.88.0.22/24 dev eth0").unwrap();
+    let moved = Instant::now();
+    wait_for("its new address", || {
+        let asked_after = moved.elapsed();
+        let is_known = bob.coffer(&["peers"]).contains("10.88.0.22:");
+        assert!(is_known || asked_after < MOVED_WITHIN, "unknown after {asked_after:?}");
+        Ok(is_known.then_some(()))
+    })
+    .unwrap();
+    let is_announced = || Ok(bob.coffer(&["discover", "--json"]).contains(&id).then_some(()));
+    wait_for("an announcement from the new address", is_announced).unwrap();
+
+    // A service starts before its machine has a network.
+    drop(peer);
+    networks.ip("alice", "address del 10.88.0.22/24 dev eth0").unwrap();
+    let _peer = Peer::start(alice.command(&["peer", "--visible"]));
+    networks.ip("alice", "address add 10.88.0.2/24 dev eth0").unwrap();
+    wait_for("an announcement once there is a network", is_announced).unwrap();
 }
