@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Parser};
 
 use crate::command::Command;
+use crate::sizes;
 
 /// Encrypted, versioned file storage that you run yourself.
 ///
@@ -75,6 +76,9 @@ pub(crate) struct Global {
         default_value_t = PathArg::Auto
     )]
     pub(crate) path: PathArg,
+    /// Store or fetch no more than so much a second, such as 500K or 2M; 0 is no limit
+    #[arg(long, global = true, env = "COFFER_BWLIMIT", value_name = "SIZE", value_parser = bandwidth)]
+    pub(crate) bwlimit: Option<u64>,
     /// Print JSON for programs
     #[arg(long, global = true)]
     pub(crate) json: bool,
@@ -106,6 +110,17 @@ fn addresses(text: &str) -> Result<String, String> {
         ));
     }
     Ok(all.into_iter().map(address).collect::<Vec<_>>().join(","))
+}
+
+/// Bytes a second. The unit is required: a bare number is KiB for rsync and bytes for curl.
+fn bandwidth(text: &str) -> Result<u64, String> {
+    let size = text.trim().trim_end_matches("/s");
+    match size.parse::<u64>() {
+        Ok(1..) => Err(format!("add a unit, as in {size}K or {size}M")),
+        _ if size.is_empty() => Ok(0),
+        _ => sizes::bytes(size)
+            .map_err(|_| "write a whole number with K, M or G, such as 1500K".to_owned()),
+    }
 }
 
 /// By which way chunks go.
@@ -140,6 +155,15 @@ pub(crate) struct PasswordArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bandwidth_needs_its_unit() {
+        for (typed, expected) in [("2M", 2 << 20), (" 500 KiB/s ", 500 << 10), ("0", 0), ("", 0)] {
+            assert_eq!(bandwidth(typed), Ok(expected), "{typed}");
+        }
+        assert!(bandwidth("500").is_err_and(|why| why.contains("500K")));
+        assert!(bandwidth("1.5M").is_err_and(|why| why.contains("whole number")));
+    }
 
     #[test]
     fn addresses_are_taken_as_people_type_them() {

@@ -25,7 +25,9 @@ impl Console {
         if let Some(server) = self.global.server.as_deref().filter(|it| *it != state.server()) {
             state.reach(server, self.global.server_name.as_deref());
         }
-        Session::resume_by(state, &StateDir::standard()?, self.global.path.into())
+        let session = Session::resume_by(state, &StateDir::standard()?, self.global.path.into())?;
+        session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
+        Ok(session)
     }
 
     /// Does something as the user who is logged in.

@@ -25,6 +25,7 @@ use tonic::Status;
 use crate::batch::{Batcher, Limits, Weight};
 use crate::connection::Connection;
 use crate::error::{ClientError, is_ticket_expired, is_ticket_refused};
+use crate::rate_limit::RateLimit;
 use crate::read::id_bytes;
 
 /// Bytes of chunks on their way up, from being read to being stored.
@@ -106,6 +107,9 @@ pub(crate) struct Chunks {
     gets: Batcher<ChunkId, Fetched>,
     upload: Arc<Semaphore>,
     download: Arc<Semaphore>,
+    pub(crate) upload_limit: RateLimit,
+    /// Readers wait for it before they take a ticket, which would grow old meanwhile.
+    pub(crate) download_limit: RateLimit,
 }
 
 impl Chunks {
@@ -143,7 +147,8 @@ impl Chunks {
         };
         let upload = Arc::new(Semaphore::new(UPLOAD_BYTES_MAX));
         let download = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX));
-        Self { puts, renewals, gets, upload, download }
+        let (upload_limit, download_limit) = Default::default();
+        Self { puts, renewals, gets, upload, download, upload_limit, download_limit }
     }
 
     /// Room for `bytes` on their way up.
@@ -170,12 +175,11 @@ impl Chunks {
         ask_first: bool,
     ) -> Result<Stored, ClientError> {
         let bytes = chunk.bytes.len();
-        if ask_first {
-            let length = u32::try_from(bytes).unwrap_or(u32::MAX);
-            if let Renewed::Kept(stored) = self.renew(home, chunk.id, length).await? {
-                return Ok(stored);
-            }
+        let length = u32::try_from(bytes).unwrap_or(u32::MAX);
+        if ask_first && let Renewed::Kept(stored) = self.renew(home, chunk.id, length).await? {
+            return Ok(stored);
         }
+        self.upload_limit.wait(length).await;
         self.puts.answer(Weight { group: id_bytes(home), bytes }, chunk).await
     }
 

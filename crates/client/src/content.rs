@@ -370,6 +370,7 @@ impl Session {
             }
             checked
         };
+        self.chunks().download_limit.wait(chunk.length).await;
         let (peer, bytes) = match self.fetch_near(&content, &job, &chunk).await? {
             Some((peer, bytes)) => (peer, bytes),
             None => (None, self.fetch(&content, &job, &chunk).await?),

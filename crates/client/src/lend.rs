@@ -8,12 +8,12 @@ use coffer_model::chunk::SealedChunk;
 use coffer_model::manifest::SlotChunk;
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
-use tokio::time::{Duration, Instant, sleep};
 
 use crate::cache::ChunkCache;
 use crate::chunks::Fetched;
 use crate::content::Content;
 use crate::error::ClientError;
+use crate::rate_limit::RateLimit;
 use crate::session::{Session, Stat};
 use crate::upload::blocking;
 
@@ -49,15 +49,14 @@ impl Session {
         options: &LendOptions,
     ) -> Result<Lent, ClientError> {
         let mut lent = Lent::default();
-        let mut pace =
-            Pace { began: Instant::now(), bytes: 0, per_second: options.bytes_per_second };
+        let limit = RateLimit::new(options.bytes_per_second);
         let (first, mut walk) = self.walk_tree(path, usize::MAX).await?;
         let mut next = Some(first);
         while let Some(visit) = next {
             if visit.stat.kind == Kind::File && self.is_lent(&visit.stat, cache, options).await? {
                 lent.files += 1;
             } else if visit.stat.kind == Kind::File {
-                match self.lend_file(&visit.path, cache, options, &mut pace, &mut lent).await {
+                match self.lend_file(&visit.path, cache, options, &limit, &mut lent).await {
                     Ok(true) => lent.files += 1,
                     Ok(false) => lent.missing += 1,
                     // It was removed, or is not for this user any more.
@@ -95,7 +94,7 @@ impl Session {
         path: &RemotePath,
         cache: &Arc<ChunkCache>,
         options: &LendOptions,
-        pace: &mut Pace,
+        limit: &RateLimit,
         lent: &mut Lent,
     ) -> Result<bool, ClientError> {
         let (found, content) = self.content(path, None).await?;
@@ -127,17 +126,16 @@ impl Session {
                     }
                     Some(_) => {}
                     None => {
+                        limit.wait(chunk.length).await;
                         let Some(sealed) = self.fetch_sealed(&content, from, &chunk).await? else {
                             return Ok(false);
                         };
-                        let bytes = sealed.bytes().len();
                         let here = Arc::clone(cache);
                         blocking(move || {
                             here.put(&id, sealed.bytes());
                             Ok(())
                         })
                         .await?;
-                        pace.after(bytes).await;
                     }
                 }
             }
@@ -179,25 +177,10 @@ impl Session {
         chunk: &SlotChunk,
     ) -> Result<Option<SealedChunk<Vec<u8>>>, ClientError> {
         let _room = self.chunks().reserve_download(u64::from(chunk.length)).await?;
+        self.chunks().download_limit.wait(chunk.length).await;
         let ticket = self.ticket_for(content, slot).await?;
         let fetched = self.chunks().fetch(&ticket, chunk.chunk, chunk.length).await?;
         let Fetched::Bytes(bytes) = fetched else { return Ok(None) };
         Ok(SealedChunk::check(chunk.chunk, bytes.to_vec()).ok())
-    }
-}
-
-/// Keeps to so many bytes a second.
-struct Pace {
-    began: Instant,
-    bytes: u64,
-    per_second: u64,
-}
-
-impl Pace {
-    async fn after(&mut self, bytes: usize) {
-        self.bytes += u64::try_from(bytes).unwrap_or(u64::MAX);
-        if let Some(ms) = self.bytes.saturating_mul(1000).checked_div(self.per_second) {
-            sleep(Duration::from_millis(ms).saturating_sub(self.began.elapsed())).await;
-        }
     }
 }

@@ -54,6 +54,7 @@ mod promise;
 mod proxy;
 mod published;
 mod put_tree;
+mod rate_limit;
 mod read;
 mod records;
 mod relink;
@@ -103,6 +104,7 @@ pub use options::{GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, W
 pub use past::Moment;
 pub use progress::{Note, Progress, Report, Silent, TreeReport};
 pub use published::{PublishOptions, Published};
+pub use rate_limit::RateLimit;
 pub use restore_tree::{SetBack, SetBackMode};
 pub use selection::Selection;
 pub use session::{EntryInfo, Session, Stat, VersionInfo};

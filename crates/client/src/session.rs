@@ -95,6 +95,12 @@ impl Session {
         Ways { peers, ..self.connection().transport.ways() }
     }
 
+    /// Stores no more than so many bytes of chunks a second, and fetches no more; 0 is no limit.
+    pub fn limit_bandwidth(&self, bytes_per_second: u64) {
+        self.chunks().upload_limit.set(bytes_per_second);
+        self.chunks().download_limit.set(bytes_per_second);
+    }
+
     /// Waits, not for long, for third copies of chunks that are still on their way. What is left then, storage
     /// nodes fetch from each other.
     pub async fn settle(&self) {

@@ -18,7 +18,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coffer_client::{CacheState, ChunkCache, ClientError, Session};
+use coffer_client::{CacheState, ChunkCache, ClientError, RateLimit, Session};
 use coffer_model::hash::Hash;
 use coffer_model::id::ClusterId;
 use coffer_model::name::RemotePath;
@@ -38,7 +38,7 @@ pub use crate::announcement::announce_gateway;
 use crate::heartbeat::{Clock, Heartbeat};
 use crate::lending::Lending;
 pub use crate::lending::free_bytes;
-use crate::serve::{PeerChunks, UploadPace};
+use crate::serve::PeerChunks;
 use crate::sessions::{DescriptorKeys, watch_sessions};
 
 /// The port where nothing else is asked for. One that is taken is no obstacle: the cluster tells callers which it is.
@@ -162,7 +162,7 @@ pub async fn run(
         authorizer,
         caches: std::iter::once(Arc::clone(&cache)).chain(lending.cache()).collect(),
         only: options.hidden.then(|| session.principal()),
-        pace: UploadPace::new(options.upload_bytes_per_second),
+        limit: RateLimit::new(options.upload_bytes_per_second),
         reading: Arc::new(tokio::sync::Semaphore::new(serve::READS_MAX)),
     };
     let service = ChunkServiceServer::new(chunks).max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -1,17 +1,17 @@
 //! The one call that this machine answers: a chunk, for somebody who may read it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_client::ChunkCache;
+use coffer_client::{ChunkCache, RateLimit};
 use coffer_model::id::{ChunkId, PrincipalId};
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_service::status::{status, status_with_retry};
 use coffer_tickets::Authorizer;
 use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
 /// Chunks that are read and on their way at a time: each is a megabyte of memory.
@@ -28,36 +28,8 @@ pub(crate) struct PeerChunks {
     pub(crate) caches: Vec<Arc<ChunkCache>>,
     /// The only one who is served; none: whoever may read.
     pub(crate) only: Option<PrincipalId>,
-    pub(crate) pace: UploadPace,
+    pub(crate) limit: RateLimit,
     pub(crate) reading: Arc<Semaphore>,
-}
-
-/// Keeps to so many bytes a second: an answer begins later, and is as quick as ever.
-pub(crate) struct UploadPace {
-    per_second: u64,
-    next: Mutex<Option<Instant>>,
-}
-
-impl UploadPace {
-    pub(crate) fn new(per_second: u64) -> Self {
-        Self { per_second, next: Mutex::new(None) }
-    }
-
-    /// When an answer of so many bytes may begin. None: later than `until`, and then it takes nothing of the others' time.
-    fn turn(&self, bytes: usize, now: Instant, until: Instant) -> Option<Instant> {
-        if self.per_second == 0 {
-            return Some(now);
-        }
-        let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        let takes = Duration::from_micros(bytes.saturating_mul(1_000_000) / self.per_second);
-        let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
-        let turn = next.map_or(now, |next| next.max(now));
-        if turn > until {
-            return None;
-        }
-        *next = Some(turn + takes);
-        Some(turn)
-    }
 }
 
 fn overloaded() -> Status {
@@ -102,8 +74,10 @@ impl ChunkService for PeerChunks {
         let found =
             tokio::task::spawn_blocking(move || caches.iter().find_map(|cache| cache.get(&id)));
         let data = found.await.map_err(|_| overloaded())?.unwrap_or_default();
-        let turn = self.pace.turn(data.len(), Instant::now(), until);
-        sleep_until(turn.ok_or_else(overloaded)?).await;
+        let bytes = u32::try_from(data.len()).unwrap_or(u32::MAX);
+        if !self.limit.wait_at_most(bytes, until.duration_since(Instant::now())).await {
+            return Err(overloaded());
+        }
         let fetched = vec![pb::Fetched { chunk_id: chunk_id.clone(), data: Bytes::from(data) }];
         Ok(Response::new(pb::GetChunksResponse { fetched }))
     }
@@ -113,27 +87,5 @@ impl ChunkService for PeerChunks {
         _: Request<pb::RenewReceiptsRequest>,
     ) -> Result<Response<pb::RenewReceiptsResponse>, Status> {
         Err(unsupported())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Goal: what is given keeps to the limit, whatever the size of the chunks.
-    #[test]
-    fn answers_begin_as_late_as_the_limit_says() {
-        let (pace, began) = (UploadPace::new(1000), Instant::now());
-        let until = began + Duration::from_secs(1);
-        let turns = [500, 250, 1000, 1, 1].map(|bytes| pace.turn(bytes, began, until));
-        let ms = turns.map(|turn| turn.map(|turn| (turn - began).as_millis()));
-        assert_eq!(ms, [Some(0), Some(500), Some(750), None, None]);
-        let later = began + Duration::from_secs(2);
-        assert_eq!(
-            pace.turn(5, later, later),
-            Some(later),
-            "nothing is saved up, and nothing owed"
-        );
-        assert_eq!(UploadPace::new(0).turn(usize::MAX, began, began), Some(began));
     }
 }

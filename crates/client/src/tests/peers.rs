@@ -92,6 +92,20 @@ async fn a_machine_has_to_show_its_certificate() {
     assert_eq!(stranger.given(), 0);
 }
 
+/// Goal: a limit holds for what is stored and for what is fetched, whoever gives it.
+#[tokio::test]
+async fn transfers_keep_to_their_limit() {
+    let network = Network::new(&[Manner::Gives]).await;
+    network.world.session.limit_bandwidth(2 << 20);
+    // The first of eight chunks begins at once.
+    let (least, began) = (Duration::from_millis(3500), std::time::Instant::now());
+    network.get(&network.world.session).await;
+    let fetched = began.elapsed();
+    assert!(fetched >= least, "{fetched:?}");
+    network.world.put("/ada/copy", &network.content).await;
+    assert!(began.elapsed() - fetched >= least);
+}
+
 fn about(text: &str) -> PublishOptions {
     PublishOptions { about: Some(text.to_owned()), moves: false }
 }

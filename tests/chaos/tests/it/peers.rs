@@ -78,14 +78,14 @@ fn users(peers: &str) -> Vec<String> {
 }
 
 /// Goal: a machine gives a file to who may read it, and stops when they may not any more; who is killed is soon gone. Method: a
-/// slow machine, so that most of the file is still to come when its reader is taken off the list.
+/// slow reader, so that most of the file is still to come when he is taken off the list.
 #[test]
 fn a_machine_serves_who_may_read_and_nobody_else() {
     let cluster = Cluster::start().unwrap();
     for user in ["alice", "bob", "carol"] {
         cluster.coffer(user, &["register", user]).unwrap();
     }
-    let alice = Peer::of(&cluster, "alice", &["--upload-limit", "2M"]);
+    let alice = Peer::of(&cluster, "alice", &[]);
     let _hidden = Peer::of(&cluster, "carol", &["--hidden"]);
     let work = cluster.work_dir().unwrap();
     let (film, to) = (work.join("film"), work.join("got"));
@@ -112,7 +112,8 @@ fn a_machine_serves_who_may_read_and_nobody_else() {
 
     // Tickets of somebody who had access for less than 10 seconds run out by themselves (S54).
     std::thread::sleep(Duration::from_secs(11).saturating_sub(shared.elapsed()));
-    let mut get = cluster.spawn("bob", &["get", "--force", "/alice/d/film", to]).unwrap();
+    let mut get =
+        cluster.spawn("bob", &["get", "--bwlimit", "2M", "--force", "/alice/d/film", to]).unwrap();
     std::thread::sleep(Duration::from_secs(3));
     assert!(get.try_wait().unwrap().is_none(), "the machine gives 2 MiB a second");
     cluster.coffer("alice", &["unshare", "/alice/d", "bob"]).unwrap();
