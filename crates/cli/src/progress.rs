@@ -7,7 +7,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use coffer_client::{ClientError, Note, Progress as Listener};
+use coffer_client::{ClientError, Note, Progress as Listener, Session};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::output;
@@ -24,6 +24,8 @@ pub(crate) struct Progress {
     files_all: AtomicU64,
     bytes_all: AtomicU64,
     view: View,
+    /// The session whose sources are shown.
+    session: Option<Session>,
 }
 
 enum View {
@@ -61,7 +63,7 @@ impl Progress {
             View::Nothing
         } else if std::io::stderr().is_terminal() {
             let bar = ProgressBar::new(0);
-            let style = "{msg} {bar:30} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
+            let style = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
             // A template of ours is valid; without it indicatif's default is shown.
             if let Ok(style) = ProgressStyle::with_template(style) {
                 bar.set_style(style);
@@ -78,7 +80,21 @@ impl Progress {
             files_all: AtomicU64::new(0),
             bytes_all: AtomicU64::new(0),
             view,
+            session: None,
         }
+    }
+
+    /// Also shows where the bytes come from, once people's machines have given some.
+    pub(crate) fn with_sources(self, session: &Session) -> Self {
+        Self { session: Some(session.clone()), ..self }
+    }
+
+    fn sources(&self) -> String {
+        let ways = self.session.as_ref().map(Session::ways).filter(|ways| ways.peers.bytes > 0);
+        let Some(ways) = ways else { return String::new() };
+        let [peers, servers] =
+            [ways.peers.bytes, ways.direct.bytes + ways.gateway.bytes].map(output::size_text);
+        format!(" ({peers} from peers, {servers} from servers)")
     }
 
     /// More is to be done than was known.
@@ -98,7 +114,11 @@ impl Progress {
             View::Bar(bar) => {
                 bar.set_position(bytes_done);
                 let all = self.files_all.load(Ordering::Relaxed);
-                bar.set_message(format!("{} {files_done}/{all} files", self.verb));
+                bar.set_message(format!(
+                    "{} {files_done}/{all} files{}",
+                    self.verb,
+                    self.sources()
+                ));
             }
             View::Lines(last) => {
                 let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -126,11 +146,12 @@ impl Progress {
         // Nobody may be listening; that is no reason to stop.
         let _ = writeln!(
             std::io::stderr(),
-            "{}: {files} of {all_files} files, {:.0} of {:.0} MiB, {:.1} MiB/s, {left:.0} s left",
+            "{}: {files} of {all_files} files, {:.0} of {:.0} MiB, {:.1} MiB/s, {left:.0} s left{}",
             self.verb,
             as_f64(bytes) / MIB,
             as_f64(all_bytes) / MIB,
             rate / MIB,
+            self.sources(),
         );
     }
 

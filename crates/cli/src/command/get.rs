@@ -96,7 +96,7 @@ impl Get {
             Some(target) => target.path.clone(),
         };
         let options = GetOptions { version: self.version, overwrite: self.force };
-        let progress = Arc::new(Progress::new("get", console.global.json));
+        let progress = Arc::new(Progress::new("get", console.global.json).with_sources(session));
         if self.recursive {
             let report = session.get_tree(&remote, &local, &options, progress.clone()).await?;
             progress.finish();

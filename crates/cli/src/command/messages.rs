@@ -225,7 +225,8 @@ impl Receive {
         path: &RemotePath,
         name: &str,
     ) -> Result<PathBuf, ClientError> {
-        let progress = Arc::new(Progress::new("receive", console.global.json));
+        let progress =
+            Arc::new(Progress::new("receive", console.global.json).with_sources(session));
         let options = GetOptions::standard();
         let name =
             name.strip_prefix('.').map_or_else(|| name.to_owned(), |rest| format!("_{rest}"));

@@ -201,7 +201,8 @@ impl Sync {
             compare_content: self.checksum,
             selection: self.selected.selection()?,
         };
-        let progress = Progress::new("sync", console.global.json || !self.yes);
+        let progress =
+            Progress::new("sync", console.global.json || !self.yes).with_sources(session);
         let shown = Arc::new(Shown { progress, json: console.global.json });
         let homes = session.list(&path("/")?, false).await?;
         let homes: Vec<String> = homes.into_iter().map(|home| home.name.to_string()).collect();

@@ -110,12 +110,14 @@ fn a_machine_serves_who_may_read_and_nobody_else() {
     .unwrap();
     assert!(fs::read(to).unwrap() == content[..2 * MIB]);
 
+    let args = ["get", "--bwlimit", "2M", "--force", "/alice/d/film", to];
+    let mut get = cluster.command("bob", &args).unwrap().stderr(Stdio::piped()).spawn().unwrap();
+    let mut said = BufReader::new(get.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let progress = said.find(|line| line.starts_with("get: ")).unwrap();
+    assert!(progress.contains("MiB from peers"), "{progress}");
     // Tickets of somebody who had access for less than 10 seconds run out by themselves (S54).
-    std::thread::sleep(Duration::from_secs(11).saturating_sub(shared.elapsed()));
-    let mut get =
-        cluster.spawn("bob", &["get", "--bwlimit", "2M", "--force", "/alice/d/film", to]).unwrap();
-    std::thread::sleep(Duration::from_secs(3));
-    assert!(get.try_wait().unwrap().is_none(), "the machine gives 2 MiB a second");
+    wait_for("the access to be old enough", || Ok((shared.elapsed().as_secs() > 11).then_some(())))
+        .unwrap();
     cluster.coffer("alice", &["unshare", "/alice/d", "bob"]).unwrap();
     let status = wait_for("the transfer to end", || Ok(get.try_wait()?)).unwrap();
     assert!(!status.success(), "he has got all of it");
