@@ -440,6 +440,11 @@ impl Session {
             let (failure, attempts_max) = match fetched {
                 Fetched::Bytes(bytes) => return Ok(bytes),
                 Fetched::NotHere => {
+                    if let Some(sources) = &content.sources
+                        && let Some(bytes) = sources.fetch_lost(&ticket, chunk.chunk).await
+                    {
+                        return Ok(bytes);
+                    }
                     let what = format!("chunk {}", chunk.chunk);
                     (ClientError::DataMissing { what }, FETCH_ATTEMPTS)
                 }

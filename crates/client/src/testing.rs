@@ -316,10 +316,6 @@ impl FakeCluster {
         self.state().chunks.retain(|id, _| !lose(id));
     }
 
-    pub(crate) fn chunk(&self, id: &ChunkId) -> Option<Bytes> {
-        self.state().chunks.get(id).cloned()
-    }
-
     pub(crate) fn chunk_count(&self) -> usize {
         self.state().chunks.len()
     }

@@ -1,5 +1,6 @@
 //! People's machines: what a cluster says of them, and some that are not what they should be.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -44,6 +45,8 @@ pub(crate) enum Manner {
     Gives,
     /// It gives other bytes of the same length.
     Lies,
+    /// It takes longer than a second for each chunk.
+    Slow,
     /// It never answers.
     Stalls,
     /// It has nothing.
@@ -62,7 +65,8 @@ pub(crate) struct FakePeer {
 }
 
 struct Serving {
-    cluster: Arc<FakeCluster>,
+    /// What the cluster had when the machine started.
+    chunks: BTreeMap<ChunkId, Bytes>,
     manner: Manner,
     id: Hash,
     given: Arc<AtomicU64>,
@@ -80,7 +84,7 @@ impl FakePeer {
         let address = listener.local_addr().unwrap().to_string();
         let (given, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
         let service = Serving {
-            cluster: Arc::clone(cluster),
+            chunks: cluster.state().chunks.clone(),
             manner,
             id,
             given: Arc::clone(&given),
@@ -122,9 +126,13 @@ impl ChunkService for Serving {
         assert_eq!(shown.audience.as_bytes(), self.id.as_bytes(), "it is good for this peer only");
         let [chunk_id] = &request.get_ref().chunk_ids[..] else { panic!("one chunk in a call") };
         let id = ChunkId::try_from(&chunk_id[..]).unwrap();
-        let chunk = self.cluster.chunk(&id).unwrap_or_default();
+        let chunk = self.chunks.get(&id).cloned().unwrap_or_default();
         let data = match self.manner {
             Manner::Gives => chunk,
+            Manner::Slow => {
+                tokio::time::sleep(Duration::from_millis(1200)).await;
+                chunk
+            }
             Manner::Lies => Bytes::from(vec![7; chunk.len()]),
             Manner::Stalls => std::future::pending().await,
             Manner::Lacks => Bytes::new(),

@@ -12,7 +12,7 @@ use crate::messages::{Incoming, Outgoing, Wanted};
 use crate::published::PublishOptions;
 use crate::testing::peers::{FakePeer, Manner};
 
-/// A file of eight chunks, and machines of other people that say they have it.
+/// A file, and machines of other people that say they have it.
 struct Network {
     world: World,
     content: Vec<u8>,
@@ -21,8 +21,12 @@ struct Network {
 
 impl Network {
     async fn new(manners: &[Manner]) -> Self {
+        Self::with_chunks(8, manners).await
+    }
+
+    async fn with_chunks(chunks: usize, manners: &[Manner]) -> Self {
         let world = World::new().await;
-        let content = noise(8 * MIB, 3);
+        let content = noise(chunks * MIB, 3);
         world.put("/ada/film", &content).await;
         let mut peers = Vec::new();
         for (number, manner) in manners.iter().enumerate() {
@@ -76,6 +80,24 @@ async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
         assert!(network.peers[1].given() > 0, "{manner:?}");
     });
     futures_util::future::join_all(tried).await;
+}
+
+/// Goal: a slow machine does not set the pace of a download: the storage nodes give beside it.
+#[tokio::test]
+async fn a_slow_peer_holds_nobody_up() {
+    let network = Network::with_chunks(32, &[Manner::Slow]).await;
+    let from_servers = network.get(&network.world.session).await;
+    assert!(from_servers >= 8, "{from_servers}");
+    assert!(network.peers[0].given() >= 4);
+}
+
+/// Goal: what the storage nodes have lost comes from a machine that has it, also from a slow one beside a liar.
+#[tokio::test]
+async fn a_lost_chunk_comes_from_any_peer_that_has_it() {
+    let network = Network::with_chunks(20, &[Manner::Slow, Manner::Lies]).await;
+    network.world.cluster.lose_chunks(|_| true);
+    network.get(&network.world.session).await;
+    assert_eq!(network.peers[0].given(), 20);
 }
 
 /// Goal: another machine at the address of one that has the file, with another certificate, is not spoken to.
