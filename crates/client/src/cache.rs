@@ -168,6 +168,43 @@ impl ChunkCache {
     /// What is here. Of chunks that no whole file lists the old ones go, then the oldest files, until there is room again below
     /// `limit`.
     pub fn tidy(&self, limit: u64, now: SystemTime) -> io::Result<CacheState> {
+        self.trim(limit / 100 * FILLED_PERCENT, limit, now)
+    }
+
+    /// The same for lent room, which is filled to its limit: a copy that made room there would only be fetched again.
+    pub fn tidy_lent(&self, limit: u64, now: SystemTime) -> io::Result<CacheState> {
+        self.trim(limit, limit, now)
+    }
+
+    /// Removes the versions that are not wanted, with the chunks that only they have.
+    pub(crate) fn retain(&self, wanted: &HashSet<(InodeId, u64)>) -> io::Result<()> {
+        let mut files = found_in(&self.dir.join("files"))?;
+        let is_unwanted =
+            |it: &mut Found| parse_file(&it.name).is_some_and(|file| !wanted.contains(&file));
+        let mut unused = HashSet::new();
+        for found in files.extract_if(.., is_unwanted) {
+            unused.extend(self.chunks_of(&found));
+            fs::remove_file(self.dir.join("files").join(&found.name))?;
+        }
+        if unused.is_empty() {
+            return Ok(());
+        }
+        for id in files.iter().flat_map(|found| self.chunks_of(found)) {
+            unused.remove(&id);
+        }
+        for id in unused {
+            // One that was damaged is gone already.
+            let _ = fs::remove_file(self.chunk(&id));
+        }
+        Ok(())
+    }
+
+    fn chunks_of(&self, file: &Found) -> Vec<ChunkId> {
+        let list = fs::read(self.dir.join("files").join(&file.name)).unwrap_or_default();
+        list.chunks_exact(32).filter_map(|id| ChunkId::try_from(id).ok()).collect()
+    }
+
+    fn trim(&self, target: u64, limit: u64, now: SystemTime) -> io::Result<CacheState> {
         let age = |found: &Found| now.duration_since(found.changed).unwrap_or_default();
         let files = found_in(&self.dir.join("files"))?;
         let mut chunks: BTreeMap<ChunkId, Found> = BTreeMap::new();
@@ -177,7 +214,6 @@ impl ChunkCache {
                 Err(_) => self.remove_unfinished("chunks", &found, age(&found)),
             }
         }
-        let target = limit / 100 * FILLED_PERCENT;
         let (mut state, mut kept) = (CacheState::default(), HashSet::new());
         let mut newest: Vec<&Found> = files.iter().collect();
         newest.sort_by_key(|found| std::cmp::Reverse(found.changed));
@@ -187,9 +223,7 @@ impl ChunkCache {
                 continue;
             };
             let path = self.dir.join("files").join(&found.name);
-            let list = fs::read(&path).unwrap_or_default();
-            let ids = list.chunks_exact(32).filter_map(|id| ChunkId::try_from(id).ok());
-            let ids: Vec<ChunkId> = ids.collect();
+            let ids = self.chunks_of(found);
             let new = ids.iter().filter(|id| !kept.contains(*id));
             let bytes: Option<u64> = new.map(|id| chunks.get(id).map(|found| found.bytes)).sum();
             // One that has lost a chunk is not whole any more.
@@ -214,6 +248,7 @@ impl ChunkCache {
             }
         }
         write(&self.dir.join("room"), limit.saturating_sub(state.bytes).to_string().as_bytes())?;
+        *self.room() = Room::default();
         Ok(state)
     }
 

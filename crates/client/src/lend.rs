@@ -1,10 +1,12 @@
 //! Whole sealed copies of files, for a machine that lends disk space. They make reads faster, and bring back what the storage
 //! nodes have lost; the cluster never counts on them.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use coffer_crypto::content::INLINE_BYTES_MAX;
 use coffer_model::chunk::SealedChunk;
+use coffer_model::id::InodeId;
 use coffer_model::manifest::SlotChunk;
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
@@ -20,7 +22,7 @@ use crate::upload::blocking;
 /// More than a chunk is longer than what is sealed in it.
 const SEALED_MORE: u64 = 256;
 
-/// What came of copying a tree.
+/// What came of copying folders.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lent {
     /// Files that are here as a whole.
@@ -40,65 +42,99 @@ pub struct LendOptions {
     pub bytes_per_second: u64,
 }
 
+/// One walk through all lent folders.
+struct Round<'a> {
+    cache: &'a Arc<ChunkCache>,
+    restores: bool,
+    limit: RateLimit,
+    lent: Lent,
+    /// The versions that were met.
+    current: HashSet<(InodeId, u64)>,
+}
+
+impl Round<'_> {
+    /// Notes a file, and says whether there is nothing to do for it: what is short travels with its name, and what is here is not
+    /// asked for again.
+    async fn has(&mut self, stat: &Stat) -> Result<bool, ClientError> {
+        if stat.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
+            return Ok(true);
+        }
+        let (Some(inode), version) = (stat.inode, stat.version) else { return Ok(false) };
+        self.current.insert((inode, version));
+        let here = Arc::clone(self.cache);
+        Ok(!self.restores && blocking(move || Ok(here.has_file(inode, version))).await?)
+    }
+}
+
 impl Session {
-    /// Keeps sealed copies of all files below a path, as they are now.
+    /// Keeps sealed copies of all files below some paths, as they are now. Once all were walked, other copies are removed.
     pub async fn lend(
         &self,
-        path: &RemotePath,
+        paths: &[RemotePath],
         cache: &Arc<ChunkCache>,
         options: &LendOptions,
     ) -> Result<Lent, ClientError> {
-        let mut lent = Lent::default();
-        let limit = RateLimit::new(options.bytes_per_second);
-        let (first, mut walk) = self.walk_tree(path, usize::MAX).await?;
+        let mut round = Round {
+            cache,
+            restores: options.restores,
+            limit: RateLimit::new(options.bytes_per_second),
+            lent: Lent::default(),
+            current: HashSet::new(),
+        };
+        let mut failure = None;
+        for path in paths {
+            // A folder that fails does not keep the others from being copied.
+            failure = failure.or(self.lend_tree(path, &mut round).await.err());
+        }
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        let (cache, current) = (Arc::clone(cache), round.current);
+        if let Err(error) = blocking(move || Ok(cache.retain(&current))).await? {
+            tracing::warn!(%error, "outdated copies cannot be removed");
+        }
+        Ok(round.lent)
+    }
+
+    async fn lend_tree(&self, path: &RemotePath, round: &mut Round<'_>) -> Result<(), ClientError> {
+        let (first, mut walk) = match self.walk_tree(path, usize::MAX).await {
+            Err(error @ (ClientError::NotFound { .. } | ClientError::Denied { .. })) => {
+                tracing::warn!(%error, "a folder is not copied");
+                return Ok(());
+            }
+            begun => begun?,
+        };
         let mut next = Some(first);
         while let Some(visit) = next {
-            if visit.stat.kind == Kind::File && self.is_lent(&visit.stat, cache, options).await? {
-                lent.files += 1;
+            if visit.stat.kind == Kind::File && round.has(&visit.stat).await? {
+                round.lent.files += 1;
             } else if visit.stat.kind == Kind::File {
-                match self.lend_file(&visit.path, cache, options, &limit, &mut lent).await {
-                    Ok(true) => lent.files += 1,
-                    Ok(false) => lent.missing += 1,
+                match self.lend_file(&visit.path, round).await {
+                    Ok(true) => round.lent.files += 1,
+                    Ok(false) => round.lent.missing += 1,
                     // It was removed, or is not for this user any more.
                     Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
                     Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
                     Err(error) => {
                         tracing::debug!(%error, "a file is not copied");
-                        lent.missing += 1;
+                        round.lent.missing += 1;
                     }
                 }
             }
             next = walk.next().await?;
         }
-        Ok(lent)
-    }
-
-    /// Whether there is nothing to do for a file: what is short travels with its name, and what is here is not asked for again.
-    async fn is_lent(
-        &self,
-        stat: &Stat,
-        cache: &Arc<ChunkCache>,
-        options: &LendOptions,
-    ) -> Result<bool, ClientError> {
-        if stat.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
-            return Ok(true);
-        }
-        let (Some(inode), version) = (stat.inode, stat.version) else { return Ok(false) };
-        let here = Arc::clone(cache);
-        Ok(!options.restores && blocking(move || Ok(here.has_file(inode, version))).await?)
+        Ok(())
     }
 
     /// Keeps a sealed copy of a file. Says whether all of it is here.
     async fn lend_file(
         &self,
         path: &RemotePath,
-        cache: &Arc<ChunkCache>,
-        options: &LendOptions,
-        limit: &RateLimit,
-        lent: &mut Lent,
+        round: &mut Round<'_>,
     ) -> Result<bool, ClientError> {
         let (found, content) = self.content(path, None).await?;
-        let home = found.vault.inode();
+        round.current.insert((content.inode, content.head.version));
+        let (home, cache) = (found.vault.inode(), round.cache);
         let (mut ids, mut from) = (Vec::new(), 0);
         if !self.has_room_for(&content, cache).await? {
             return Ok(false);
@@ -109,7 +145,7 @@ impl Session {
                 ids.push(chunk.chunk);
                 let (here, id) = (Arc::clone(cache), chunk.chunk);
                 // Unread, unless it is to be given back.
-                let restores = options.restores;
+                let restores = round.restores;
                 let own = blocking(move || {
                     Ok(match restores {
                         true => here.get(&id),
@@ -120,13 +156,16 @@ impl Session {
                     Some(sealed) if restores => {
                         let sealed = SealedChunk::check(id, sealed);
                         let Ok(sealed) = sealed else { continue };
-                        let stored = self.chunks().store(home, sealed.into(), true).await;
-                        // Who may only read gives nothing back.
-                        lent.restored += u64::from(stored.is_ok_and(|stored| stored.sent));
+                        match self.chunks().store(home, sealed.into(), true).await {
+                            Ok(stored) => round.lent.restored += u64::from(stored.sent),
+                            Err(error) if error.is_temporary() => return Err(error),
+                            // Who may only read gives nothing back.
+                            Err(_) => {}
+                        }
                     }
                     Some(_) => {}
                     None => {
-                        limit.wait(chunk.length).await;
+                        round.limit.wait(chunk.length).await;
                         let Some(sealed) = self.fetch_sealed(&content, from, &chunk).await? else {
                             return Ok(false);
                         };

@@ -30,6 +30,8 @@ struct Share {
     _serving: Serving,
     bytes: u64,
     paths: Vec<RemotePath>,
+    /// What was there at the start.
+    state: CacheState,
 }
 
 /// How many bytes are free where a folder lies, or will.
@@ -49,14 +51,14 @@ impl Lending {
         };
         let cache = ChunkCache::at(own.dir().join("lent"));
         let serving = cache.serve()?.ok_or_else(|| io::Error::other("another process has it"))?;
-        let state = cache.tidy(bytes, SystemTime::now())?;
+        let state = cache.tidy_lent(bytes, SystemTime::now())?;
         let free = free_bytes(cache.dir());
         let wanted = bytes.saturating_sub(state.bytes);
         if wanted > free {
             let text = format!("{wanted} more bytes are to be lent, and {free} are free");
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
-        let share = Share { cache: Arc::new(cache), _serving: serving, bytes, paths };
+        let share = Share { cache: Arc::new(cache), _serving: serving, bytes, paths, state };
         Ok(Self { share: Some(share), download_bytes_per_second })
     }
 
@@ -69,6 +71,7 @@ impl Lending {
     pub(crate) fn run(self, session: Session, shutdown: &Shutdown) -> watch::Receiver<CacheState> {
         let (state, known) = watch::channel(CacheState::default());
         if let Some(share) = self.share {
+            state.send_replace(share.state.clone());
             let (stop, pace) = (shutdown.clone(), self.download_bytes_per_second);
             shutdown.spawn("lending", async move {
                 tokio::select! {
@@ -85,23 +88,21 @@ async fn copy(session: &Session, share: &Share, pace: u64, state: &watch::Sender
     let mut restored = None::<Instant>;
     loop {
         let restores = restored.is_none_or(|at| at.elapsed() >= RESTORE_EVERY);
-        for path in &share.paths {
-            let options = LendOptions { restores, bytes_per_second: pace };
-            match session.lend(path, &share.cache, &options).await {
-                Ok(lent) => {
-                    let (files, missing, restored) = (lent.files, lent.missing, lent.restored);
-                    tracing::info!(%path, files, missing, restored, "copies are up to date");
+        let options = LendOptions { restores, bytes_per_second: pace };
+        match session.lend(&share.paths, &share.cache, &options).await {
+            Ok(lent) => {
+                if restores {
+                    restored = Some(Instant::now());
                 }
-                Err(error) => tracing::warn!(%error, %path, "not all could be copied"),
+                let (files, missing, restored) = (lent.files, lent.missing, lent.restored);
+                tracing::info!(files, missing, restored, "copies are up to date");
             }
-            let (cache, bytes) = (Arc::clone(&share.cache), share.bytes);
-            let tidied = tokio::task::spawn_blocking(move || cache.tidy(bytes, SystemTime::now()));
-            if let Ok(Ok(found)) = tidied.await {
-                state.send_replace(found);
-            }
+            Err(error) => tracing::warn!(%error, "not all could be copied"),
         }
-        if restores {
-            restored = Some(Instant::now());
+        let (cache, bytes) = (Arc::clone(&share.cache), share.bytes);
+        let tidied = tokio::task::spawn_blocking(move || cache.tidy_lent(bytes, SystemTime::now()));
+        if let Ok(Ok(found)) = tidied.await {
+            state.send_replace(found);
         }
         sleep(LOOK_EVERY).await;
     }

@@ -248,6 +248,31 @@ async fn messages_come_once_and_in_order() {
     }
 }
 
+/// One round of lending, as `coffer peer` makes it. The first folder does not exist.
+async fn lend(world: &World, cache: &Arc<ChunkCache>, room: u64, restores: bool) -> Lent {
+    cache.tidy_lent(room, SystemTime::now()).unwrap();
+    let options = LendOptions { restores, bytes_per_second: 0 };
+    world.session.lend(&[path("/ada/renamed"), path("/ada")], cache, &options).await.unwrap()
+}
+
+/// Goal: room that is full causes no traffic, and the copy of a former version makes room for the current one.
+#[tokio::test]
+async fn full_lent_room_holds_the_current_versions() {
+    let world = World::new().await;
+    world.put("/ada/a", &noise(MIB, 1)).await;
+    world.put("/ada/b", &noise(2 * MIB, 2)).await;
+    let cache = Arc::new(ChunkCache::at(world.dir.path().join("lent")));
+    let _serving = cache.serve().unwrap().unwrap();
+    let round = async || {
+        let before = world.cluster.calls("get_chunk");
+        let lent = lend(&world, &cache, (3 << 20) + 100_000, false).await;
+        (lent.files, world.cluster.calls("get_chunk") - before)
+    };
+    assert_eq!([round().await, round().await], [(2, 3), (2, 0)]);
+    world.put("/ada/b", &noise(2 * MIB, 3)).await;
+    assert_eq!([round().await, round().await, round().await], [(1, 0), (2, 2), (2, 0)]);
+}
+
 /// Goal: who lends room keeps whole sealed copies within it, and gives back what the storage nodes have lost.
 #[tokio::test]
 async fn lent_copies_bring_back_what_was_lost() {
@@ -257,12 +282,7 @@ async fn lent_copies_bring_back_what_was_lost() {
     world.put("/ada/note", b"short").await;
     let cache = Arc::new(ChunkCache::at(world.dir.path().join("lent")));
     let _serving = cache.serve().unwrap().unwrap();
-    let lend = async |room: u64, restores: bool| {
-        cache.tidy(room, SystemTime::now()).unwrap();
-        let options = LendOptions { restores, bytes_per_second: 0 };
-        let again = ChunkCache::at(cache.dir().to_owned());
-        world.session.lend(&path("/ada"), &Arc::new(again), &options).await.unwrap()
-    };
+    let lend = async |room, restores| lend(&world, &cache, room, restores).await;
     let asked = world.cluster.calls("get_chunk");
     assert_eq!(lend(2 << 20, false).await, Lent { files: 1, missing: 1, restored: 0 });
     assert_eq!(world.cluster.calls("get_chunk"), asked, "what does not fit is not fetched");
