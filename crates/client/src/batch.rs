@@ -3,12 +3,15 @@
 //!
 //! One task per batcher owns the queue and the calls. It ends when the last handle is dropped.
 
+mod window;
+
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
+use self::window::Window;
 use crate::error::ClientError;
 
 /// How many items may wait in the channel; further senders wait themselves.
@@ -116,18 +119,26 @@ where
 {
     let mut queue: VecDeque<Waiting<I, O>> = VecDeque::new();
     let mut calls = JoinSet::new();
+    let mut window = Window::new();
     let mut open = true;
     while open || !queue.is_empty() || !calls.is_empty() {
-        loop {
+        while let Some(room) = queue.front().and_then(|first| window.room_for(first.weight.bytes)) {
+            let limits = Limits { bytes_max: limits.bytes_max.min(room), ..limits };
             let weights: Vec<&Weight> = queue.iter().map(|waiting| &waiting.weight).collect();
             let next = plan(&limits, &weights, calls.len());
             let batch = take(&mut queue, &next);
             let Some(first) = batch.first() else { break };
             let group = first.weight.group.clone();
+            let begun = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
             let (items, replies): (Vec<I>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.item, waiting.reply)).unzip();
             let answers = call(group, items);
-            calls.spawn(async move { reply_all(replies, answers.await) });
+            calls.spawn(async move {
+                let answers = answers.await;
+                let is_answered = answers.is_ok();
+                reply_all(replies, answers);
+                (begun, is_answered)
+            });
         }
         tokio::select! {
             item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
@@ -140,7 +151,12 @@ where
                 }
                 None => open = false,
             },
-            Some(_) = calls.join_next(), if !calls.is_empty() => {}
+            Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
+                Ok((call, true)) => window.answered(&call),
+                Ok((call, false)) => window.failed(&call),
+                // A call has panicked. All who wait are told that the session has stopped.
+                Err(_) => return,
+            },
         }
     }
 }
@@ -188,12 +204,48 @@ fn reply_all<O>(
 mod tests {
     use std::sync::{Arc, Mutex};
 
+    use futures_util::future::join_all;
+    use tokio::time::{Duration, Instant, sleep, timeout};
+
     use super::*;
 
     const LIMITS: Limits = Limits { items_max: 3, bytes_max: 100, eager_bytes: 50, calls_max: 2 };
 
     fn weight(group: &'static str, bytes: usize) -> Weight {
         Weight { group: Bytes::from_static(group.as_bytes()), bytes }
+    }
+
+    /// Sends 24 MiB over a line that takes so long for each one, after a round trip of a second; a call fails after 20 seconds.
+    /// Gives how many arrived, and the seconds for all.
+    async fn over_a_line(per_mib: Duration) -> (usize, u64) {
+        let limits = Limits { items_max: 4, bytes_max: 4 << 20, eager_bytes: 0, calls_max: 16 };
+        let line = Arc::new(tokio::sync::Mutex::new(()));
+        let batcher = Batcher::start(limits, move |_, items: Vec<()>| {
+            let line = Arc::clone(&line);
+            let carried = async move {
+                sleep(Duration::from_secs(1)).await;
+                for () in &items {
+                    let _line = line.lock().await;
+                    sleep(per_mib).await;
+                }
+                items.into_iter().map(Ok).collect()
+            };
+            async { timeout(Duration::from_secs(20), carried).await.or(Err(ClientError::Stopped)) }
+        });
+        let began = Instant::now();
+        let answers = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;
+        (answers.iter().flatten().count(), began.elapsed().as_secs())
+    }
+
+    /// Goal: a slow line gets no more than it carries in time, a long one is filled, and a dead one is given up soon.
+    #[tokio::test(start_paused = true)]
+    async fn calls_under_way_suit_the_line() {
+        for ms in [1000, 1900, 4000, 8000] {
+            assert_eq!(over_a_line(Duration::from_millis(ms)).await.0, 24, "{ms} ms for a MiB");
+        }
+        let (arrived, seconds) = over_a_line(Duration::ZERO).await;
+        assert!(arrived == 24 && seconds <= 5, "{arrived} in {seconds} s");
+        assert_eq!(over_a_line(Duration::from_secs(3600)).await, (0, 40));
     }
 
     #[test]

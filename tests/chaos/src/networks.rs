@@ -45,12 +45,23 @@ impl Networks {
 
     /// Runs `ip` on a machine.
     pub fn ip(&self, machine: &str, args: &str) -> Result<()> {
+        self.run(machine, "ip", args)
+    }
+
+    /// Limits the line of a machine to a rate such as `2mbit`, both ways. What would wait for more than 300 ms is lost.
+    pub fn slow_down(&self, machine: &str, rate: &str) -> Result<()> {
+        let limit = format!("root tbf rate {rate} burst 32k latency 300ms");
+        self.run(machine, "tc", &format!("qdisc add dev eth0 {limit}"))?;
+        self.run(SWITCH, "tc", &format!("qdisc add dev to-{machine} {limit}"))
+    }
+
+    fn run(&self, machine: &str, program: &str, args: &str) -> Result<()> {
         // Not everybody has the folder of such programs in their path.
-        let mut ip = self.command(machine, "env")?;
+        let mut env = self.command(machine, "env")?;
         let path = format!("PATH={}:/usr/sbin:/sbin", std::env::var("PATH").unwrap_or_default());
-        let output = ip.arg(path).arg("ip").args(args.split(' ')).output()?;
+        let output = env.arg(path).arg(program).args(args.split(' ')).output()?;
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        ensure!(output.status.success(), "ip {args} on {machine}: {said}");
+        ensure!(output.status.success(), "{program} {args} on {machine}: {said}");
         Ok(())
     }
 

@@ -34,7 +34,7 @@ const MIB: usize = 1 << 20;
 /// What docs/peers.md promises of a machine with a new address.
 const MOVED_WITHIN: Duration = Duration::from_secs(5);
 
-/// A `coffer peer`, until it is dropped.
+/// A process, mostly `coffer peer`, until it is dropped.
 struct Peer(Child);
 
 impl Peer {
@@ -286,6 +286,18 @@ impl<'a> Person<'a> {
     }
 }
 
+/// A cluster on the machine `server`, until it is dropped.
+fn cluster_on_server(networks: &Networks, dir: &Path) -> Peer {
+    let mut dev = networks.command("server", coffer_binary().unwrap()).unwrap();
+    dev.args(["dev", "--listen", "10.88.0.1:7420", "--dir"]).arg(dir);
+    let mut dev = dev.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
+    let dev = Peer(dev);
+    assert!(lines.any(|line| line.unwrap().starts_with("ready after")));
+    std::thread::spawn(move || lines.for_each(drop));
+    dev
+}
+
 /// Goal: whoever joins a network finds the cluster and the others on it without being told where they are, also from a container;
 /// a file comes from the machine of its owner, and through the gateway once that is unreachable. Method: network namespaces.
 /// The storage nodes are out of reach for all but the gateway.
@@ -299,13 +311,7 @@ fn machines_on_one_network_find_each_other() {
     networks.ip("alice", "link set other up").unwrap();
     let work = tempfile::tempdir().unwrap();
     let cluster = work.path().join("cluster");
-    let mut dev = networks.command("server", coffer_binary().unwrap()).unwrap();
-    dev.args(["dev", "--listen", "10.88.0.1:7420", "--dir"]).arg(&cluster);
-    let mut dev = dev.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
-    let _dev = Peer(dev);
-    assert!(lines.any(|line| line.unwrap().starts_with("ready after")));
-    std::thread::spawn(move || lines.for_each(drop));
+    let _dev = cluster_on_server(&networks, &cluster);
 
     let [alice, bob, container] =
         ["alice", "bob", "container"].map(|name| Person::new(&networks, name, work.path()));
@@ -371,4 +377,20 @@ fn machines_on_one_network_find_each_other() {
     let _peer = Peer::start(alice.command(&["peer", "--visible"]));
     networks.ip("alice", "address add 10.88.0.2/24 dev eth0").unwrap();
     wait_for("an announcement once there is a network", is_announced).unwrap();
+}
+
+/// Goal: a file is stored and fetched over a line that carries only a part of it within the time limit of a call.
+#[test]
+fn a_slow_line_carries_whole_files() {
+    let networks = Networks::of(&["server", "alice"]).unwrap();
+    let work = tempfile::tempdir().unwrap();
+    let _dev = cluster_on_server(&networks, &work.path().join("cluster"));
+    let alice = Person::new(&networks, "alice", work.path());
+    alice.coffer(&["register", "alice", "--server", "10.88.0.1:7420", "--ca", "../cluster/ca.pem"]);
+    let content = noise(1, 12 * MIB);
+    fs::write(alice.home.join("film"), &content).unwrap();
+    networks.slow_down("alice", "2mbit").unwrap();
+    alice.coffer(&["put", "film", "/alice/film"]);
+    alice.coffer(&["get", "/alice/film", "back"]);
+    assert!(fs::read(alice.home.join("back")).unwrap() == content);
 }
