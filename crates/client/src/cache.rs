@@ -177,10 +177,10 @@ impl ChunkCache {
     }
 
     /// Removes the versions that are not wanted, with the chunks that only they have.
-    pub(crate) fn retain(&self, wanted: &HashSet<(InodeId, u64)>) -> io::Result<()> {
+    pub(crate) fn retain(&self, is_wanted: impl Fn((InodeId, u64)) -> bool) -> io::Result<()> {
         let mut files = found_in(&self.dir.join("files"))?;
         let is_unwanted =
-            |it: &mut Found| parse_file(&it.name).is_some_and(|file| !wanted.contains(&file));
+            |it: &mut Found| parse_file(&it.name).is_some_and(|file| !is_wanted(file));
         let mut unused = HashSet::new();
         for found in files.extract_if(.., is_unwanted) {
             unused.extend(self.chunks_of(&found));

@@ -42,6 +42,15 @@ pub struct LendOptions {
     pub bytes_per_second: u64,
 }
 
+/// Whether a file fits.
+enum Room {
+    Enough,
+    /// `has_some` says that some of its chunks are here.
+    Lacking {
+        has_some: bool,
+    },
+}
+
 /// One walk through all lent folders.
 struct Round<'a> {
     cache: &'a Arc<ChunkCache>,
@@ -50,6 +59,8 @@ struct Round<'a> {
     lent: Lent,
     /// The versions that were met.
     current: HashSet<(InodeId, u64)>,
+    /// Files whose current version is not here as a whole. The copies of former ones may hold some of its chunks.
+    unfinished: HashSet<InodeId>,
 }
 
 impl Round<'_> {
@@ -80,6 +91,7 @@ impl Session {
             limit: RateLimit::new(options.bytes_per_second),
             lent: Lent::default(),
             current: HashSet::new(),
+            unfinished: HashSet::new(),
         };
         let mut failure = None;
         for path in paths {
@@ -89,26 +101,23 @@ impl Session {
         if let Some(error) = failure {
             return Err(error);
         }
-        let (cache, current) = (Arc::clone(cache), round.current);
-        if let Err(error) = blocking(move || Ok(cache.retain(&current))).await? {
+        let (cache, current, unfinished) = (Arc::clone(cache), round.current, round.unfinished);
+        let is_wanted =
+            move |file: (InodeId, u64)| current.contains(&file) || unfinished.contains(&file.0);
+        if let Err(error) = blocking(move || Ok(cache.retain(is_wanted))).await? {
             tracing::warn!(%error, "outdated copies cannot be removed");
         }
         Ok(round.lent)
     }
 
     async fn lend_tree(&self, path: &RemotePath, round: &mut Round<'_>) -> Result<(), ClientError> {
-        let (first, mut walk) = match self.walk_tree(path, usize::MAX).await {
-            Err(error @ (ClientError::NotFound { .. } | ClientError::Denied { .. })) => {
-                tracing::warn!(%error, "a folder is not copied");
-                return Ok(());
-            }
-            begun => begun?,
-        };
+        let (first, mut walk) = self.walk_tree(path, usize::MAX).await?;
         let mut next = Some(first);
         while let Some(visit) = next {
             if visit.stat.kind == Kind::File && round.has(&visit.stat).await? {
                 round.lent.files += 1;
             } else if visit.stat.kind == Kind::File {
+                round.unfinished.extend(visit.stat.inode);
                 match self.lend_file(&visit.path, round).await {
                     Ok(true) => round.lent.files += 1,
                     Ok(false) => round.lent.missing += 1,
@@ -136,7 +145,10 @@ impl Session {
         round.current.insert((content.inode, content.head.version));
         let (home, cache) = (found.vault.inode(), round.cache);
         let (mut ids, mut from) = (Vec::new(), 0);
-        if !self.has_room_for(&content, cache).await? {
+        if let Room::Lacking { has_some } = self.room_for(&content, cache).await? {
+            if !has_some {
+                round.unfinished.remove(&content.inode);
+            }
             return Ok(false);
         }
         while from < content.head.slots {
@@ -182,22 +194,28 @@ impl Session {
         }
         let (here, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
         // What is short travels with its name and needs no copy.
-        blocking(move || Ok(ids.is_empty() || here.finish(inode, version, &ids))).await
+        let is_whole =
+            blocking(move || Ok(ids.is_empty() || here.finish(inode, version, &ids))).await?;
+        if is_whole {
+            round.unfinished.remove(&inode);
+        }
+        Ok(is_whole)
     }
 
     /// Whether what is missing of a file fits. One that does not is not begun.
-    async fn has_room_for(
+    async fn room_for(
         &self,
         content: &Content,
         cache: &Arc<ChunkCache>,
-    ) -> Result<bool, ClientError> {
+    ) -> Result<Room, ClientError> {
         if cache.fits(content.length.saturating_add(content.head.slots.saturating_mul(SEALED_MORE)))
         {
-            return Ok(true);
+            return Ok(Room::Enough);
         }
-        let (mut missing, mut from) = (0u64, 0);
+        let (mut missing, mut all, mut from) = (0u64, 0u64, 0);
         while from < content.head.slots {
             let (slots, to) = self.chunks_of(content, from).await?;
+            all += slots.iter().map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>();
             let here = Arc::clone(cache);
             let bytes = blocking(move || {
                 let others = slots.iter().filter(|(_, chunk)| !here.has(&chunk.chunk));
@@ -206,7 +224,11 @@ impl Session {
             missing = missing.saturating_add(bytes.await?);
             from = to;
         }
-        Ok(cache.fits(missing))
+        Ok(if cache.fits(missing) {
+            Room::Enough
+        } else {
+            Room::Lacking { has_some: missing < all }
+        })
     }
 
     async fn fetch_sealed(

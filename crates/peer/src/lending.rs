@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use coffer_client::{CacheState, ChunkCache, LendOptions, Serving, Session};
+use coffer_client::{CacheState, ChunkCache, ClientError, LendOptions, Serving, Session};
 use coffer_model::name::RemotePath;
 use coffer_service::shutdown::Shutdown;
 use rustix::fs::statvfs;
@@ -18,6 +18,8 @@ use crate::PeerOptions;
 const LOOK_EVERY: Duration = Duration::from_secs(60);
 /// How often the storage nodes are asked whether they still have everything.
 const RESTORE_EVERY: Duration = Duration::from_secs(24 * 3600);
+/// The same after they did not answer. Each time reads all copies.
+const RESTORE_AGAIN: Duration = Duration::from_secs(3600);
 
 /// What is lent.
 pub(crate) struct Lending {
@@ -85,15 +87,17 @@ impl Lending {
 }
 
 async fn copy(session: &Session, share: &Share, pace: u64, state: &watch::Sender<CacheState>) {
-    let mut restored = None::<Instant>;
+    let mut restore_at = Instant::now();
     loop {
-        let restores = restored.is_none_or(|at| at.elapsed() >= RESTORE_EVERY);
+        let restores = Instant::now() >= restore_at;
         let options = LendOptions { restores, bytes_per_second: pace };
-        match session.lend(&share.paths, &share.cache, &options).await {
+        let lent = session.lend(&share.paths, &share.cache, &options).await;
+        if restores {
+            let may_pass = lent.as_ref().is_err_and(ClientError::is_temporary);
+            restore_at = Instant::now() + if may_pass { RESTORE_AGAIN } else { RESTORE_EVERY };
+        }
+        match lent {
             Ok(lent) => {
-                if restores {
-                    restored = Some(Instant::now());
-                }
                 let (files, missing, restored) = (lent.files, lent.missing, lent.restored);
                 tracing::info!(files, missing, restored, "copies are up to date");
             }

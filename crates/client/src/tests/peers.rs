@@ -248,11 +248,11 @@ async fn messages_come_once_and_in_order() {
     }
 }
 
-/// One round of lending, as `coffer peer` makes it. The first folder does not exist.
+/// One round of lending, as `coffer peer` makes it.
 async fn lend(world: &World, cache: &Arc<ChunkCache>, room: u64, restores: bool) -> Lent {
     cache.tidy_lent(room, SystemTime::now()).unwrap();
     let options = LendOptions { restores, bytes_per_second: 0 };
-    world.session.lend(&[path("/ada/renamed"), path("/ada")], cache, &options).await.unwrap()
+    world.session.lend(&[path("/ada")], cache, &options).await.unwrap()
 }
 
 /// Goal: room that is full causes no traffic, and the copy of a former version makes room for the current one.
@@ -271,6 +271,18 @@ async fn full_lent_room_holds_the_current_versions() {
     assert_eq!([round().await, round().await], [(2, 3), (2, 0)]);
     world.put("/ada/b", &noise(2 * MIB, 3)).await;
     assert_eq!([round().await, round().await, round().await], [(1, 0), (2, 2), (2, 0)]);
+
+    let kept = || cache.tidy_lent(u64::MAX, SystemTime::now()).unwrap().files.len();
+    let options = LendOptions { restores: false, bytes_per_second: 0 };
+    world.session.lend(&[path("/ada/mistyped")], &cache, &options).await.unwrap_err();
+    assert_eq!(kept(), 2, "a folder that is not found costs no copies");
+    let (longer, more) = (path("/ada/b"), noise(MIB, 4));
+    world.session.write_at(&longer, 2 << 20, &more, &WriteOptions::standard()).await.unwrap();
+    assert_eq!(
+        (round().await, kept()),
+        ((1, 0), 2),
+        "the former version has most of the current one"
+    );
 }
 
 /// Goal: who lends room keeps whole sealed copies within it, and gives back what the storage nodes have lost.
