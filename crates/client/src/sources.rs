@@ -26,7 +26,7 @@ use coffer_service::tls::client_config_without_certificate;
 use futures_util::future::select_ok;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Semaphore;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request};
 
@@ -40,6 +40,8 @@ use crate::transport::{Traffic, own_network};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long one chunk may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call pauses that a machine has refused for its upload limit.
+const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 /// Calls to one machine under way.
 const CALLS_PER_PEER: usize = 4;
 /// A machine that could not be reached is left alone for so long.
@@ -80,7 +82,7 @@ struct Peer {
 enum Given {
     Bytes(Bytes),
     NotYet,
-    /// It was not asked: it has enough calls under way.
+    /// It has enough calls under way.
     Busy,
     Failed,
 }
@@ -141,6 +143,10 @@ impl Sources {
         let answer = timeout(CHUNK_TIMEOUT, contained(client.get_chunks(request))).await;
         let fetched = match answer {
             Ok(Ok(answer)) => answer.into_inner().fetched.pop(),
+            Ok(Err(error)) if error.code() == Code::ResourceExhausted => {
+                sleep(OVERLOAD_PAUSE).await;
+                return Given::Busy;
+            }
             Ok(Err(error)) => {
                 if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
                     self.avoid(*id);

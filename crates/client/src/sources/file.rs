@@ -1,7 +1,7 @@
 //! Which machine is asked for which chunk of one file. The cluster says who has the file or fetches it; a machine that fails
 //! or is slow is given up for this file.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -33,8 +33,10 @@ const PATIENCE: Duration = Duration::from_secs(1);
 /// A machine that keeps a chunk waiting for so long is slow. With the bytes that a session has under way, that is less than
 /// 10 MiB a second.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// How long a chunk waits for a machine where the storage nodes have lost it.
-const LOST_CHUNK_PATIENCE: Duration = Duration::from_secs(30);
+/// Servers that give a chunk within this time are worth more than waiting for a slow machine.
+const SERVERS_QUICK_WITHIN: Duration = Duration::from_secs(1);
+/// How long a chunk waits for a busy machine where the servers are slow too, or have lost it.
+const PATIENCE_MAX: Duration = Duration::from_secs(30);
 /// The most machines that are connected to for one file.
 const SOURCES_MAX: usize = 64;
 
@@ -89,6 +91,11 @@ struct State {
     slow: BTreeSet<PeerId>,
     /// When the last one was found slow.
     slowed: Option<Instant>,
+    /// Chunks that were left to the servers and have not come yet, and since when.
+    at_servers: HashMap<ChunkId, Instant>,
+    /// How long the last chunk from there took, and whether any came quickly.
+    servers_took: Duration,
+    servers_are_quick: bool,
     /// When a chunk came last, or a machine was given up.
     moved: Option<Instant>,
     /// When the cluster was first asked, and last.
@@ -129,10 +136,27 @@ impl State {
         }
     }
 
+    fn note_arrived(&mut self, chunk: &ChunkId) {
+        self.moved = Some(Instant::now());
+        if let Some(since) = self.at_servers.remove(chunk) {
+            self.servers_took = since.elapsed();
+            self.servers_are_quick |= self.servers_took < SERVERS_QUICK_WITHIN;
+        }
+    }
+
+    /// How long others may need for a chunk from the servers: they probably share this machine's line.
+    fn patience(&self) -> Duration {
+        self.at_servers
+            .values()
+            .map(Instant::elapsed)
+            .fold(self.servers_took.max(PATIENCE), Duration::max)
+    }
+
     /// Whether nothing has come for a while. It says so once for each such while.
     fn stands_still(&mut self) -> bool {
+        let patience = self.patience();
         let moved = self.moved.get_or_insert_with(Instant::now);
-        let is_still = moved.elapsed() > PATIENCE;
+        let is_still = moved.elapsed() > patience;
         if is_still {
             *moved = Instant::now();
         }
@@ -235,13 +259,31 @@ impl FileSources {
                 return Some((None, own.into()));
             }
         }
+        let given = self.fetch_from_others(ticket, chunk).await;
+        if given.is_none() {
+            self.state().at_servers.insert(chunk, Instant::now());
+        }
+        given.map(|(id, bytes)| (Some(id), bytes))
+    }
+
+    async fn fetch_from_others(
+        self: &Arc<Self>,
+        ticket: &Bytes,
+        chunk: ChunkId,
+    ) -> Option<(PeerId, Bytes)> {
+        let began = Instant::now();
         loop {
             self.ask_if_due();
             let Some(source) = self.state().source_of(&chunk) else { break };
             match self.wait_for(&source, ticket, chunk).await {
-                Given::Bytes(bytes) => return Some((Some(source.0), bytes)),
-                Given::NotYet => return None,
-                Given::Busy => self.state().note_slow(source.0),
+                Given::Bytes(bytes) => return Some((source.0, bytes)),
+                Given::NotYet if !self.waits => return None,
+                Given::NotYet => self.state().note_slow(source.0),
+                Given::Busy if self.state().servers_are_quick => self.state().note_slow(source.0),
+                // One chunk at a time finds out whether the servers are any better.
+                Given::Busy if self.state().at_servers.is_empty() => return None,
+                Given::Busy if began.elapsed() > PATIENCE_MAX => return None,
+                Given::Busy => {}
                 Given::Failed => self.state().leave(source.0),
             }
         }
@@ -251,7 +293,7 @@ impl FileSources {
             state.holders().find(|(id, peer)| state.slow.contains(id) && is_free(peer))?
         };
         match self.sources.get(&source, ticket, chunk, Duration::ZERO).await {
-            Given::Bytes(bytes) => return Some((Some(source.0), bytes)),
+            Given::Bytes(bytes) => return Some((source.0, bytes)),
             Given::Busy => {}
             Given::NotYet | Given::Failed => self.state().leave(source.0),
         }
@@ -261,7 +303,11 @@ impl FileSources {
     /// Asks one machine until it has the chunk, or has kept it waiting for too long.
     async fn wait_for(&self, source: &(PeerId, Peer), ticket: &Bytes, chunk: ChunkId) -> Given {
         let began = Instant::now();
-        while began.elapsed() < SLOW_AFTER && !self.state().left.contains(&source.0) {
+        let is_awaited = || {
+            let state = self.state();
+            began.elapsed() < state.patience() * 2 && !state.left.contains(&source.0)
+        };
+        while is_awaited() {
             match self.sources.get(source, ticket, chunk, SLOW_AFTER).await {
                 Given::NotYet if !self.waits => return Given::NotYet,
                 Given::NotYet if self.state().stands_still() => return Given::Failed,
@@ -269,14 +315,17 @@ impl FileSources {
                 given => return given,
             }
         }
-        Given::Busy
+        Given::NotYet
     }
 
     /// A chunk that the storage nodes have lost, checked, from any machine that has the whole file, however slow it is.
     pub(crate) async fn fetch_lost(&self, ticket: &Bytes, chunk: ChunkId) -> Option<Bytes> {
         let holders: Vec<_> = self.state().holders().collect();
         for holder in holders {
-            let given = self.sources.get(&holder, ticket, chunk, LOST_CHUNK_PATIENCE).await;
+            let (began, mut given) = (Instant::now(), Given::Busy);
+            while matches!(given, Given::Busy) && began.elapsed() < PATIENCE_MAX {
+                given = self.sources.get(&holder, ticket, chunk, SLOW_AFTER).await;
+            }
             let Given::Bytes(bytes) = given else { continue };
             match SealedChunk::check(chunk, bytes) {
                 Ok(sealed) => return Some(sealed.into_bytes()),
@@ -297,7 +346,7 @@ impl FileSources {
 
     /// Keeps a chunk that was checked for other machines.
     pub(crate) fn keep(&self, chunk: ChunkId, sealed: &[u8]) {
-        self.state().moved = Some(Instant::now());
+        self.state().note_arrived(&chunk);
         if let Some(cache) = &self.cache {
             cache.put(&chunk, sealed);
             self.state().chunks.push(chunk);

@@ -24,6 +24,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
+use crate::rate_limit::RateLimit;
 use crate::testing::{FakeCluster, ready, unused};
 use crate::transport::{Answer, Credentials, PeerEvents, PeersTransport};
 
@@ -47,6 +48,8 @@ pub(crate) enum Manner {
     Lies,
     /// It takes longer than a second for each chunk.
     Slow,
+    /// It refuses most calls, as under a low upload limit.
+    Overloaded,
     /// It never answers.
     Stalls,
     /// It has nothing.
@@ -68,6 +71,7 @@ struct Serving {
     /// What the cluster had when the machine started.
     chunks: BTreeMap<ChunkId, Bytes>,
     manner: Manner,
+    limit: RateLimit,
     id: Hash,
     given: Arc<AtomicU64>,
     stop: CancellationToken,
@@ -86,6 +90,7 @@ impl FakePeer {
         let service = Serving {
             chunks: cluster.state().chunks.clone(),
             manner,
+            limit: RateLimit::new(1),
             id,
             given: Arc::clone(&given),
             stop: stop.clone(),
@@ -128,7 +133,10 @@ impl ChunkService for Serving {
         let id = ChunkId::try_from(&chunk_id[..]).unwrap();
         let chunk = self.chunks.get(&id).cloned().unwrap_or_default();
         let data = match self.manner {
-            Manner::Gives => chunk,
+            Manner::Overloaded if !self.limit.wait_at_most(1, Duration::ZERO).await => {
+                return Err(Status::resource_exhausted("enough for now"));
+            }
+            Manner::Gives | Manner::Overloaded => chunk,
             Manner::Slow => {
                 tokio::time::sleep(Duration::from_millis(1200)).await;
                 chunk

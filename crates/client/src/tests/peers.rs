@@ -66,10 +66,14 @@ async fn a_file_comes_from_those_who_have_it() {
 async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
     let bad =
         [Manner::Lies, Manner::Stalls, Manner::Refuses, Manner::Lacks, Manner::Leaves { after: 2 }];
-    let tried = bad.map(|manner| async move {
-        let network = Network::new(&[manner]).await;
-        assert!(network.get(&network.world.session).await >= 6, "{manner:?}");
-        let network = Network::new(&[manner, Manner::Gives]).await;
+    // All are made first: that work would hold up the handshakes of the others, which have a second.
+    let mut networks = Vec::new();
+    for manner in bad {
+        let alone = Network::new(&[manner]).await;
+        networks.push((manner, alone, Network::new(&[manner, Manner::Gives]).await));
+    }
+    let tried = networks.into_iter().map(|(manner, alone, network)| async move {
+        assert!(alone.get(&alone.world.session).await >= 6, "{manner:?}");
         network.get(&network.world.session).await;
         if manner == Manner::Lies {
             let lies = network.peers[0].given();
@@ -85,19 +89,19 @@ async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
 /// Goal: a slow machine does not set the pace of a download: the storage nodes give beside it.
 #[tokio::test]
 async fn a_slow_peer_holds_nobody_up() {
-    let network = Network::with_chunks(32, &[Manner::Slow]).await;
+    let network = Network::with_chunks(48, &[Manner::Slow]).await;
     let from_servers = network.get(&network.world.session).await;
     assert!(from_servers >= 8, "{from_servers}");
     assert!(network.peers[0].given() >= 4);
 }
 
-/// Goal: what the storage nodes have lost comes from a machine that has it, also from a slow one beside a liar.
+/// Goal: what the storage nodes have lost comes from a machine that has it, also from a busy one beside a liar.
 #[tokio::test]
 async fn a_lost_chunk_comes_from_any_peer_that_has_it() {
-    let network = Network::with_chunks(20, &[Manner::Slow, Manner::Lies]).await;
+    let network = Network::new(&[Manner::Overloaded, Manner::Lies]).await;
     network.world.cluster.lose_chunks(|_| true);
     network.get(&network.world.session).await;
-    assert_eq!(network.peers[0].given(), 20);
+    assert_eq!(network.peers[0].given(), 8);
 }
 
 /// Goal: another machine at the address of one that has the file, with another certificate, is not spoken to.
