@@ -91,8 +91,17 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
         C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
         F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
     {
+        Self::start_with(limits, |_| true, call)
+    }
+
+    /// The same where an answer may lack the bytes that its item weighs; `has_bytes` tells.
+    pub(crate) fn start_with<C, F>(limits: Limits, has_bytes: fn(&O) -> bool, call: C) -> Self
+    where
+        C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
+        F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
+    {
         let (queue, items) = mpsc::channel(QUEUE_MAX);
-        tokio::spawn(run(limits, items, call));
+        tokio::spawn(run(limits, items, has_bytes, call));
         Self { queue }
     }
 
@@ -110,8 +119,12 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     }
 }
 
-async fn run<I, O, C, F>(limits: Limits, mut items: mpsc::Receiver<Waiting<I, O>>, call: C)
-where
+async fn run<I, O, C, F>(
+    limits: Limits,
+    mut items: mpsc::Receiver<Waiting<I, O>>,
+    has_bytes: fn(&O) -> bool,
+    call: C,
+) where
     I: Send + 'static,
     O: Send + 'static,
     C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
@@ -135,11 +148,14 @@ where
             let answers = call(group, items);
             calls.spawn(async move {
                 let answers = answers.await;
-                let is_answered = answers.is_ok();
+                let has_all = |all: &Vec<Result<O, _>>| all.iter().flatten().all(has_bytes);
+                let carried = answers.as_ref().map(has_all).map_err(Clone::clone);
                 reply_all(replies, answers);
-                (begun, is_answered)
+                (begun, carried)
             });
         }
+        let is_held_back =
+            queue.front().is_some_and(|first| window.room_for(first.weight.bytes).is_none());
         tokio::select! {
             item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
                 Some(item) => {
@@ -152,8 +168,13 @@ where
                 None => open = false,
             },
             Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
-                Ok((call, true)) => window.answered(&call),
-                Ok((call, false)) => window.failed(&call),
+                Ok((call, Ok(true))) => window.answered(&call),
+                // In an outage each call that the window holds back would use up its attempts after the one before.
+                Ok((call, Err(outage @ ClientError::Unavailable { .. }))) if is_held_back => {
+                    window.failed(&call);
+                    reply_all(queue.drain(..).map(|waiting| waiting.reply).collect(), Err(outage));
+                }
+                Ok((call, _)) => window.failed(&call),
                 // A call has panicked. All who wait are told that the session has stopped.
                 Err(_) => return,
             },
@@ -230,7 +251,8 @@ mod tests {
                 }
                 items.into_iter().map(Ok).collect()
             };
-            async { timeout(Duration::from_secs(20), carried).await.or(Err(ClientError::Stopped)) }
+            let late = ClientError::Unavailable { detail: "no answer in time".to_owned() };
+            async { timeout(Duration::from_secs(20), carried).await.or(Err(late)) }
         });
         let began = Instant::now();
         let answers = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;
@@ -245,7 +267,7 @@ mod tests {
         }
         let (arrived, seconds) = over_a_line(Duration::ZERO).await;
         assert!(arrived == 24 && seconds <= 5, "{arrived} in {seconds} s");
-        assert_eq!(over_a_line(Duration::from_secs(3600)).await, (0, 40));
+        assert_eq!(over_a_line(Duration::from_secs(3600)).await, (0, 20));
     }
 
     #[test]

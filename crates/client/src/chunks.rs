@@ -140,7 +140,8 @@ impl Chunks {
             let connection = Arc::clone(connection);
             // Every file has a ticket of its own, so waiting for more of the same rarely pays.
             let limits = Limits { eager_bytes: 0, calls_max: GETS_MAX, ..limits };
-            Batcher::start(limits, move |ticket, chunks| {
+            let has_bytes = |fetched: &Fetched| matches!(fetched, Fetched::Bytes(_));
+            Batcher::start_with(limits, has_bytes, move |ticket, chunks| {
                 let connection = Arc::clone(&connection);
                 async move { get(&connection, ticket, chunks).await }
             })

@@ -55,9 +55,11 @@ impl Window {
         }
     }
 
-    /// What waits goes at once: in an outage each call would otherwise use up its attempts after the one before.
-    pub(super) const fn failed(&mut self, call: &Call) {
+    /// The call has ended without carrying its bytes. Where that took long, the line is measured anew.
+    pub(super) fn failed(&mut self, call: &Call) {
         self.underway -= call.bytes;
-        self.bytes = usize::MAX;
+        if call.began.elapsed() > CARRIED_WITHIN * 2 {
+            self.bytes = BYTES_MIN;
+        }
     }
 }
