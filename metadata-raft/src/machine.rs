@@ -304,7 +304,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         };
         let (store, current) = (Arc::clone(&self.store), self.current.clone());
         let installed = blocking(move || {
-            Ok(received.swap_in().and_then(|()| {
+            Ok(received.swap_in().and_then(|_turn| {
                 // What was replaced is still there, for views that were taken of it.
                 store.drop_other_rows()?;
                 current.renew(&store)

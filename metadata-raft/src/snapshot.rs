@@ -318,7 +318,7 @@ impl Receiving {
         }
         self.staging.flush()?;
         let Self { header, staging, turn, .. } = self;
-        Ok(Received { header, staging, _turn: turn })
+        Ok(Received { header, staging, turn })
     }
 }
 
@@ -327,7 +327,7 @@ impl Receiving {
 pub(crate) struct Received {
     header: Header,
     staging: Staging,
-    _turn: Arc<OwnedSemaphorePermit>,
+    turn: Arc<OwnedSemaphorePermit>,
 }
 
 impl Received {
@@ -335,9 +335,10 @@ impl Received {
         &self.header
     }
 
-    /// Makes it this member's, in one step.
-    pub(crate) fn swap_in(self) -> Result<(), StoreError> {
-        self.staging.swap_in(&self.header.last, &self.header.membership)
+    /// Makes it this member's, in one step. No other snapshot begins while the caller holds the permit that is returned.
+    pub(crate) fn swap_in(self) -> Result<Arc<OwnedSemaphorePermit>, StoreError> {
+        self.staging.swap_in(&self.header.last, &self.header.membership)?;
+        Ok(self.turn)
     }
 }
 
