@@ -281,7 +281,11 @@ async fn full_lent_room_holds_the_current_versions() {
     world.session.lend(&[path("/ada/mistyped")], &cache, &options).await.unwrap_err();
     assert_eq!(kept(), 2, "a folder that is not found costs no copies");
     let (longer, more) = (path("/ada/b"), noise(MIB, 4));
-    world.session.write_at(&longer, 2 << 20, &more, &WriteOptions::standard()).await.unwrap();
+    world
+        .session
+        .overwrite_range(&longer, 2 << 20, &more, &WriteOptions::standard())
+        .await
+        .unwrap();
     assert_eq!(
         (round().await, kept()),
         ((1, 0), 2),
