@@ -22,6 +22,7 @@ use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_service::call::contained;
 use coffer_service::channel::{Channel, ChannelOptions, connect};
 use coffer_service::peer_certificate::PEER_SERVER_NAME;
+use coffer_service::status::reason_of;
 use coffer_service::tls::client_config_without_certificate;
 use futures_util::future::select_ok;
 use rustls::pki_types::CertificateDer;
@@ -84,6 +85,8 @@ enum Given {
     NotYet,
     /// It has enough calls under way.
     Busy,
+    /// It serves nobody until the metadata members answer it again.
+    Paused,
     Failed,
 }
 
@@ -146,6 +149,10 @@ impl Sources {
             Ok(Err(error)) if error.code() == Code::ResourceExhausted => {
                 sleep(OVERLOAD_PAUSE).await;
                 return Given::Busy;
+            }
+            // A connection that has broken gives no reason.
+            Ok(Err(error)) if error.code() == Code::Unavailable && reason_of(&error).is_some() => {
+                return Given::Paused;
             }
             Ok(Err(error)) => {
                 if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {

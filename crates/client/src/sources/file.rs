@@ -28,7 +28,9 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A machine that does not have its chunk yet is asked again after this time.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// Where nothing comes for so long, from anywhere, one of those that are waited for does not take part any more.
+/// How long a machine is waited for that the metadata members do not answer: longer than an election takes.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The least time that others may need for a chunk from the servers. They are waited for twice as long.
 const PATIENCE: Duration = Duration::from_secs(1);
 /// A machine that keeps a chunk waiting for so long is slow. With the bytes that a session has under way, that is less than
 /// 10 MiB a second.
@@ -96,8 +98,6 @@ struct State {
     /// How long the last chunk from there took, and whether any came quickly.
     servers_took: Duration,
     servers_are_quick: bool,
-    /// When a chunk came last, or a machine was given up.
-    moved: Option<Instant>,
     /// When the cluster was first asked, and last.
     began: Option<Instant>,
     asked: Option<Instant>,
@@ -137,7 +137,6 @@ impl State {
     }
 
     fn note_arrived(&mut self, chunk: &ChunkId) {
-        self.moved = Some(Instant::now());
         if let Some(since) = self.at_servers.remove(chunk) {
             self.servers_took = since.elapsed();
             self.servers_are_quick |= self.servers_took < SERVERS_QUICK_WITHIN;
@@ -152,15 +151,9 @@ impl State {
             .fold(self.servers_took.max(PATIENCE), Duration::max)
     }
 
-    /// Whether nothing has come for a while. It says so once for each such while.
-    fn stands_still(&mut self) -> bool {
-        let patience = self.patience();
-        let moved = self.moved.get_or_insert_with(Instant::now);
-        let is_still = moved.elapsed() > patience;
-        if is_still {
-            *moved = Instant::now();
-        }
-        is_still
+    /// Whether a chunk is asked of a machine only because its first home was given up. That machine may not have given it up.
+    fn is_stand_in(&self, id: &PeerId, chunk: &ChunkId) -> bool {
+        highest(self.left.iter().chain([id]), chunk) != Some(*id)
     }
 }
 
@@ -278,13 +271,15 @@ impl FileSources {
             match self.wait_for(&source, ticket, chunk).await {
                 Given::Bytes(bytes) => return Some((source.0, bytes)),
                 Given::NotYet if !self.waits => return None,
+                Given::NotYet if self.state().is_stand_in(&source.0, &chunk) => return None,
                 Given::NotYet => self.state().note_slow(source.0),
                 Given::Busy if self.state().servers_are_quick => self.state().note_slow(source.0),
                 // One chunk at a time finds out whether the servers are any better.
                 Given::Busy if self.state().at_servers.is_empty() => return None,
                 Given::Busy if began.elapsed() > PATIENCE_MAX => return None,
                 Given::Busy => {}
-                Given::Failed => self.state().leave(source.0),
+                Given::Paused if began.elapsed() < PAUSE_MAX => sleep(ASK_AGAIN).await,
+                Given::Paused | Given::Failed => self.state().leave(source.0),
             }
         }
         let source = {
@@ -294,7 +289,7 @@ impl FileSources {
         };
         match self.sources.get(&source, ticket, chunk, Duration::ZERO).await {
             Given::Bytes(bytes) => return Some((source.0, bytes)),
-            Given::Busy => {}
+            Given::Busy | Given::Paused => {}
             Given::NotYet | Given::Failed => self.state().leave(source.0),
         }
         None
@@ -310,7 +305,6 @@ impl FileSources {
         while is_awaited() {
             match self.sources.get(source, ticket, chunk, SLOW_AFTER).await {
                 Given::NotYet if !self.waits => return Given::NotYet,
-                Given::NotYet if self.state().stands_still() => return Given::Failed,
                 Given::NotYet => sleep(ASK_AGAIN).await,
                 given => return given,
             }

@@ -17,12 +17,13 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
 use coffer_service::peer_certificate::peer_certificate_into;
 use coffer_service::server::{GrpcServer, ServerLimits};
+use coffer_service::status::status;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 use futures_util::StreamExt;
 use tokio::net::TcpListener;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::rate_limit::RateLimit;
 use crate::testing::{FakeCluster, ready, unused};
@@ -50,6 +51,8 @@ pub(crate) enum Manner {
     Slow,
     /// It refuses most calls, as under a low upload limit.
     Overloaded,
+    /// The metadata members do not answer it at its first call.
+    Pauses,
     /// It never answers.
     Stalls,
     /// It has nothing.
@@ -136,7 +139,10 @@ impl ChunkService for Serving {
             Manner::Overloaded if !self.limit.wait_at_most(1, Duration::ZERO).await => {
                 return Err(Status::resource_exhausted("enough for now"));
             }
-            Manner::Gives | Manner::Overloaded => chunk,
+            Manner::Pauses if self.limit.wait_at_most(3600, Duration::ZERO).await => {
+                return Err(status(Code::Unavailable, "NO_QUORUM", "no member answers", &[]));
+            }
+            Manner::Gives | Manner::Overloaded | Manner::Pauses => chunk,
             Manner::Slow => {
                 tokio::time::sleep(Duration::from_millis(1200)).await;
                 chunk

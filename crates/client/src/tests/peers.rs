@@ -86,6 +86,13 @@ async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
     futures_util::future::join_all(tried).await;
 }
 
+/// Goal: a moment in which the metadata members are silent does not send everybody to the storage nodes for the rest of a file.
+#[tokio::test]
+async fn a_peer_that_pauses_is_asked_again() {
+    let network = Network::with_chunks(4, &[Manner::Pauses]).await;
+    assert_eq!(network.get(&network.world.session).await, 0);
+}
+
 /// Goal: a slow machine does not set the pace of a download: the storage nodes give beside it.
 #[tokio::test]
 async fn a_slow_peer_holds_nobody_up() {
