@@ -28,7 +28,7 @@ const ASK_EVERY: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
 /// A machine that does not have its chunk yet is asked again after this time.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// How long a machine is waited for that the metadata members do not answer: longer than an election takes.
+/// How long a machine may pause: longer than it takes to elect a leader, or to flush a disk.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// The least time that others may need for a chunk from the servers. They are waited for twice as long.
 const PATIENCE: Duration = Duration::from_secs(1);
@@ -184,19 +184,27 @@ impl FileSources {
             let peer = if is_wanted { self.sources.reach(id, source).await } else { None };
             peer.map(|peer| (id, peer))
         });
-        let reached: BTreeMap<PeerId, Peer> =
+        let mut reached: BTreeMap<PeerId, Peer> =
             join_all(reached).await.into_iter().flatten().collect();
         let whole = answer.files.first().map_or(&[][..], |file| &file.whole[..]);
         let at = |place: &u32| answer.sources.get(usize::try_from(*place).unwrap_or(usize::MAX));
-        let whole: BTreeSet<PeerId> = whole
+        let mut whole: BTreeSet<PeerId> = whole
             .iter()
             .filter_map(at)
             .map(peer_id)
             .filter(|id| reached.contains_key(id))
             .collect();
         let mut state = self.state();
+        // A new leader knows nobody for some seconds. A machine that is really gone fails when it is asked.
+        let liars = lock(&self.sources.liars).clone();
+        let known = state.peers.iter().filter(|(id, _)| !liars.contains(id));
+        for (id, peer) in known.take(SOURCES_MAX.saturating_sub(reached.len())) {
+            reached.entry(*id).or_insert_with(|| peer.clone());
+            whole.extend(state.whole.get(id));
+        }
         let is_in = |id: &PeerId| reached.contains_key(id) && !state.left.contains(id);
         let own = <[u8; 32]>::try_from(&answer.own[..]).ok().map(PeerId::from_bytes);
+        let own = own.or(state.division.own);
         let others = reached.keys().copied().filter(is_in);
         let others = match own {
             // Who has all of it gives more than who fetches it.
@@ -272,6 +280,9 @@ impl FileSources {
                 Given::Bytes(bytes) => return Some((source.0, bytes)),
                 Given::NotYet if !self.waits => return None,
                 Given::NotYet if self.state().is_stand_in(&source.0, &chunk) => return None,
+                // To give up a machine that fetches too makes the servers send its share again.
+                Given::NotYet | Given::Busy
+                    if began.elapsed() < PAUSE_MAX && !self.state().whole.contains(&source.0) => {}
                 Given::NotYet => self.state().note_slow(source.0),
                 Given::Busy if self.state().servers_are_quick => self.state().note_slow(source.0),
                 // One chunk at a time finds out whether the servers are any better.

@@ -93,6 +93,22 @@ async fn a_peer_that_pauses_is_asked_again() {
     assert_eq!(network.get(&network.world.session).await, 0);
 }
 
+/// Goal: machines go on giving while a new leader does not know them yet.
+#[tokio::test]
+async fn peers_that_the_cluster_forgets_go_on_giving() {
+    let network = Network::new(&[Manner::Gives]).await;
+    let World { session, cluster, .. } = &network.world;
+    session.limit_bandwidth(4 << 20);
+    let forgetting = async {
+        while cluster.calls("find_sources") == 0 {
+            tokio::task::yield_now().await;
+        }
+        cluster.known_peers.lock().unwrap().sources.clear();
+    };
+    assert_eq!(tokio::join!(network.get(session), forgetting).0, 0);
+    assert!(cluster.calls("find_sources") > 1);
+}
+
 /// Goal: a slow machine does not set the pace of a download: the storage nodes give beside it.
 #[tokio::test]
 async fn a_slow_peer_holds_nobody_up() {
