@@ -703,7 +703,7 @@ impl FilesService for Files {
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let moved = session.rename_if(&from, &to, &guards).await;
         moved.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::MoveResponse {}))
+        Ok(Response::new(pb::MoveResponse::default()))
     }
 
     async fn copy(
@@ -757,6 +757,7 @@ impl FilesService for Files {
             let back = back.map_err(refused)?;
             let stat = session.stat(&path).await.map_err(refused)?;
             return Ok(Response::new(pb::RestoreResponse {
+                access: Vec::new(),
                 file: Some(file(&path, stat)),
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,
@@ -771,7 +772,7 @@ impl FilesService for Files {
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
         let restored = session.restore_if(&path, which, &to, message.if_etag.as_deref()).await;
         let file = Some(file(&to, restored.map_err(refused)?));
-        Ok(Response::new(pb::RestoreResponse { file, kept: Vec::new(), revision_before: 0 }))
+        Ok(Response::new(pb::RestoreResponse { file, ..Default::default() }))
     }
 
     async fn list_trash(

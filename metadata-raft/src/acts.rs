@@ -42,7 +42,11 @@ pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<Act> {
 fn listed(list: &Hash, payloads: &Payloads) -> Vec<[u8; 16]> {
     let list = payloads.blobs.iter().find(|blob| payload_hash(blob) == *list);
     let members: Option<Vec<Member>> = list.and_then(|list| decode("members", list).ok());
-    let ids = members.into_iter().flatten().map(|member| *member.principal.as_bytes());
+    let ids = members
+        .into_iter()
+        .flatten()
+        .filter(|member| !member.is_revoked())
+        .map(|member| *member.principal.as_bytes());
     ids.take(PEOPLE_MAX).collect()
 }
 
@@ -75,7 +79,7 @@ fn act(op: &Op, payloads: &Payloads) -> Act {
         Op::Stage { staged, .. } => known(staged.key.inode.as_bytes()),
         Op::SetAttrs { attrs } => known(attrs.key.as_bytes()),
         Op::Require { inode, .. } | Op::CountDownload { inode } => known(inode.as_bytes()),
-        Op::Share { vault, .. } => {
+        Op::Share { vault, .. } | Op::Revoke { vault } => {
             Objects { people: listed(&vault.leaf.members, payloads), ..known(vault.key.as_bytes()) }
         }
         Op::Rekey { vault } => known(vault.key.as_bytes()),
@@ -127,6 +131,9 @@ pub(crate) fn of_question(question: &Question) -> Act {
         Question::Holdings { name, .. } => (LIST, Some(&name.directory)),
         Question::Whereabouts(inode)
         | Question::Vaults(inode)
+        | Question::Path(inode)
+        | Question::VaultsBelow(inode)
+        | Question::EarlierKeys { inode, .. }
         | Question::Object(Object::Attrs(inode) | Object::Head(inode) | Object::Vault(inode)) => {
             (LIST, Some(inode))
         }
@@ -135,7 +142,7 @@ pub(crate) fn of_question(question: &Question) -> Act {
         | Question::Moment(_)
         | Question::Request(_)
         | Question::Shared { .. }
-        | Question::Record(_)
+        | Question::Record { .. }
         | Question::Principal(_) => (LIST, None),
     };
     act_on(action, id)

@@ -177,7 +177,7 @@ impl<'a, T: Tables> Answers<'a, T> {
         })
     }
 
-    fn former_keys(&mut self, keys: Vec<FoundKey>) -> Vec<pb::FormerKey> {
+    pub(crate) fn former_keys(&mut self, keys: Vec<FoundKey>) -> Vec<pb::FormerKey> {
         let key = |FoundKey { generation, key }: FoundKey| {
             self.bytes += key.sealed.len() + OVERHEAD_BYTES;
             let (sealed_under, sealed) = (key.sealed_under, key.sealed.into());

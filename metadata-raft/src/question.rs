@@ -10,7 +10,7 @@ use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, LeafHash, Object};
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_proto::{PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY};
+use coffer_proto::{EARLIER_RECORDS_MAX, PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY};
 use tonic::Status;
 
 use crate::access::{invalid, query_refused, store_failed};
@@ -35,7 +35,10 @@ pub(crate) enum Question {
     Whereabouts(InodeId),
     Vaults(InodeId),
     Shared { with: Option<PrincipalId>, after: Option<InodeId>, limit: usize },
-    Record(LeafHash),
+    Record { hash: LeafHash, earlier: u32 },
+    Path(InodeId),
+    VaultsBelow(InodeId),
+    EarlierKeys { inode: InodeId, before: u32 },
     Principal(Named),
 }
 
@@ -118,7 +121,15 @@ impl Question {
             Some(pb::query::Query::Record(query)) => {
                 let hash = query.hash.as_ref().try_into().map(Hash::from_bytes);
                 let hash = hash.map_err(|_| invalid("INVALID", "a leaf hash has 32 bytes"))?;
-                Ok(Self::Record(LeafHash::from_hash(hash)))
+                let earlier = query.earlier.min(EARLIER_RECORDS_MAX);
+                Ok(Self::Record { hash: LeafHash::from_hash(hash), earlier })
+            }
+            Some(pb::query::Query::Path(query)) => Ok(Self::Path(inode(&query.inode)?)),
+            Some(pb::query::Query::VaultsBelow(query)) => {
+                Ok(Self::VaultsBelow(inode(&query.directory)?))
+            }
+            Some(pb::query::Query::EarlierKeys(query)) => {
+                Ok(Self::EarlierKeys { inode: inode(&query.inode)?, before: query.before })
             }
             Some(pb::query::Query::User(query)) => Ok(Self::Principal(match query.name {
                 name if query.principal.is_empty() && !name.is_empty() => Named::Name(name),
@@ -227,15 +238,31 @@ impl Question {
                 let next = next.map_or_else(Vec::new, |next| next.as_bytes().to_vec()).into();
                 pb::answer::Answer::Shared(pb::SharedAnswer { shared, next })
             }
-            Self::Record(hash) => {
-                let found = query::access_record(tables, &hash).map_err(store_failed)?;
-                let mut answer = pb::RecordAnswer::default();
-                if let Some(found) = found {
-                    answer.vault = found.vault.as_bytes().to_vec().into();
-                    answer.replaced = found.replaced.map_or(0, |at| at.sequence);
-                    answer.record = Some(answers.leaf(found.record)?);
-                }
-                pb::answer::Answer::Record(answer)
+            Self::Record { hash, earlier } => {
+                pb::answer::Answer::Record(records(&hash, earlier, answers)?)
+            }
+            Self::Path(inode) => {
+                let found = query::path(tables, principal, &inode).map_err(query_refused)?;
+                let steps = found.steps.into_iter().map(|step| answers.entry(step, false));
+                pb::answer::Answer::Path(pb::PathAnswer {
+                    root: found.root.as_bytes().to_vec().into(),
+                    steps: steps.collect::<Result<_, _>>()?,
+                    is_linked: found.is_linked,
+                    is_live: found.is_live,
+                })
+            }
+            Self::VaultsBelow(directory) => {
+                let found =
+                    query::vaults_below(tables, principal, &directory).map_err(query_refused)?;
+                let vaults = found.iter().map(|vault| vault.as_bytes().to_vec().into()).collect();
+                pb::answer::Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
+            }
+            Self::EarlierKeys { inode, before } => {
+                let found = query::earlier_keys(tables, principal, &inode, before)
+                    .map_err(query_refused)?;
+                pb::answer::Answer::EarlierKeys(pb::EarlierKeysAnswer {
+                    keys: answers.former_keys(found),
+                })
             }
             Self::Principal(named) => {
                 let found = match named {
@@ -262,6 +289,30 @@ impl Question {
         };
         Ok(pb::Answer { answer: Some(answer) })
     }
+}
+
+/// An access record with up to `earlier` of those before it, as far as they fit into the answer.
+fn records<T: Tables>(
+    hash: &LeafHash,
+    earlier: u32,
+    answers: &mut Answers<'_, T>,
+) -> Result<pb::RecordAnswer, Status> {
+    let mut next = query::access_record(answers.tables(), hash).map_err(store_failed)?;
+    let mut records = Vec::new();
+    while let Some(found) = next.take() {
+        if records.len() < earlier as usize && answers.bytes() < ANSWER_BYTES_MAX / 2 {
+            next = query::previous_record(answers.tables(), &found.record).map_err(store_failed)?;
+        }
+        records.push(pb::RecordAnswer {
+            vault: found.vault.as_bytes().to_vec().into(),
+            replaced: found.replaced.map_or(0, |at| at.sequence),
+            record: Some(answers.leaf(found.record)?),
+            earlier: Vec::new(),
+        });
+    }
+    let mut records = records.into_iter();
+    let requested = records.next().unwrap_or_default();
+    Ok(pb::RecordAnswer { earlier: records.collect(), ..requested })
 }
 
 /// The time for which a name held something, as it is told.

@@ -77,6 +77,7 @@ fn takes_room(op: &Op) -> bool {
         | Op::Move { .. }
         | Op::EndSessions
         | Op::RenewUser { .. }
+        | Op::Revoke { .. }
         | Op::CountDownload { .. } => false,
     }
 }

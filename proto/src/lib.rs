@@ -60,6 +60,8 @@ pub const RENEWALS_PER_CALL: usize = 4096;
 pub const QUERIES_PER_READ: usize = 64;
 /// The most rows of a name's history, or of the trash, in one answer.
 pub const PAST_ROWS_PER_QUERY: usize = 256;
+/// The most earlier access records that come with the requested one.
+pub const EARLIER_RECORDS_MAX: u32 = 1024;
 /// The most slots in one range of a query.
 pub const SLOTS_PER_QUERY: u64 = 1024;
 /// The most entries in one page.

@@ -112,6 +112,7 @@ impl PlannedOp {
             | Op::CreateGroup { .. }
             | Op::EndSessions
             | Op::RenewUser { .. }
+            | Op::Revoke { .. }
             | Op::CountDownload { .. } => None,
         };
         head.map(|head| (head.change.key, head.change.leaf.version))

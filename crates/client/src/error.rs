@@ -40,6 +40,12 @@ pub enum ClientError {
         /// What was looked for.
         what: String,
     },
+    /// There is no user or group with this name.
+    #[error("the user {name} does not exist")]
+    UnknownUser {
+        /// The name.
+        name: String,
+    },
     /// The name is in use.
     #[error("{what} exists already")]
     Exists {
@@ -422,6 +428,17 @@ impl ClientError {
             Code::Unimplemented => Self::OtherRelease,
             _ => Self::Refused { detail: format!("{} ({:?})", detail, status.code()) },
         }
+    }
+
+    /// Whether an answer of a server failed verification.
+    pub fn is_verification_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Tampered { .. }
+                | Self::RolledBack { .. }
+                | Self::WrongCluster { .. }
+                | Self::KeyChanged { .. }
+        )
     }
 
     /// Whether everything else that is tried now would fail in the same way.

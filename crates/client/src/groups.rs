@@ -136,7 +136,7 @@ pub(crate) async fn members_of(
 ) -> Result<Vec<GroupMember>, ClientError> {
     let missing = || ClientError::not_found(format!("the group {name}"));
     let met = session.meet(name).await.map_err(|error| match error {
-        ClientError::NotFound { .. } => missing(),
+        ClientError::UnknownUser { .. } => missing(),
         other => other,
     })?;
     let record = met.group.ok_or_else(missing)?;
@@ -158,7 +158,7 @@ pub(crate) async fn members_of(
 
 pub(crate) async fn groups(session: &Session) -> Result<Vec<GroupItem>, ClientError> {
     session.forget_shares();
-    let roots = session.shared_roots().await?;
+    let roots = session.listed_roots().await?;
     let homes = roots.iter().filter(|root| root.vault.is_group_home());
     Ok(homes
         .map(|home| GroupItem { name: home.owner.clone(), is_admin: home.role == Role::Admin })

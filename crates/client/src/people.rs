@@ -133,7 +133,7 @@ impl Session {
     /// The user or group with a name, whose identity is the one that was met first.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let found = self.connection().principals(&[by_name(name)]).await?.pop().flatten();
-        let met = found.ok_or_else(|| ClientError::not_found(format!("the user {name}")))?;
+        let met = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
         if met.name != *name {
             return Err(ClientError::tampered("another user than was asked for"));
         }

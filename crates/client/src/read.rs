@@ -92,6 +92,9 @@ fn weight_of(query: &Query) -> usize {
         | Query::Vaults(_)
         | Query::Shared(_)
         | Query::Record(_)
+        | Query::Path(_)
+        | Query::VaultsBelow(_)
+        | Query::EarlierKeys(_)
         | Query::User(_) => 0,
     };
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);

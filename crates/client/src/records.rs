@@ -83,7 +83,7 @@ impl Connection {
             for some in hashes.chunks(QUERIES_PER_READ) {
                 let query = |hash: &LeafHash| {
                     let hash = hash.as_hash().as_bytes().to_vec().into();
-                    Query::Record(pb::RecordQuery { hash })
+                    Query::Record(pb::RecordQuery { hash, earlier: 0 })
                 };
                 let reading = self.ask(some.iter().map(query).collect()).await?;
                 wanted.extend(self.verifier.unknown_records(&reading.proven));
@@ -122,7 +122,7 @@ impl Connection {
     }
 
     async fn admit_one(&self, fetched: &Fetched) -> Result<(), ClientError> {
-        let pb::RecordAnswer { vault, record, replaced } = &fetched.answer;
+        let pb::RecordAnswer { vault, record, replaced, .. } = &fetched.answer;
         let Some(leaf) = record else {
             // The home of who signed it, which nobody else has access to.
             self.verifier.note_no_record(fetched.hash);

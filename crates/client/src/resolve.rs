@@ -129,7 +129,7 @@ impl Session {
         }
         // In a home stands also what everybody may read.
         if names.is_empty() || !roots.iter().any(leads_there) {
-            let public = self.public_roots().await?;
+            let public = self.listed_public_roots().await?;
             let others = public.iter().filter(|root| roots.iter().all(|it| it.path != root.path));
             roots = Arc::new(roots.iter().chain(others).cloned().collect());
         }

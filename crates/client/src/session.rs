@@ -2,6 +2,7 @@
 //! the operations share stands in [`shared`].
 
 mod shared;
+mod skipped;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -48,6 +49,8 @@ pub struct Session {
     shared: Arc<Shared>,
     /// The revision that is read; none: the present.
     at: Option<u64>,
+    /// Where a tolerant session records what its listings skip.
+    skipped: Option<skipped::Skipped>,
 }
 
 impl Session {

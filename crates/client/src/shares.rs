@@ -104,6 +104,16 @@ impl Session {
         Ok(roots)
     }
 
+    /// The user's shares, for a listing.
+    pub(crate) async fn listed_roots(&self) -> Result<Arc<Vec<SharedRoot>>, ClientError> {
+        self.shared_roots().await
+    }
+
+    /// The published folders, for a listing.
+    pub(crate) async fn listed_public_roots(&self) -> Result<Arc<Vec<SharedRoot>>, ClientError> {
+        self.public_roots().await
+    }
+
     /// Whether a path is there for the user only because everybody may read it.
     pub(crate) async fn is_public(&self, path: &RemotePath) -> Result<bool, ClientError> {
         let Some(home) = path.home().filter(|home| *home != self.name()) else { return Ok(false) };
@@ -200,6 +210,7 @@ impl Session {
                 match self.open_share(&reading, shared, whose).await {
                     Ok(root) => roots.extend(root),
                     Err(error) if error.is_temporary() => return Err(error),
+                    Err(error) if error.is_verification_failure() => self.skip(error)?,
                     // One that does not hold must not hide the others.
                     Err(error) => {
                         tracing::warn!(%error, "something that was shared cannot be opened")

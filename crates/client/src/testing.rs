@@ -588,13 +588,42 @@ impl Answers<'_> {
             Query::Record(asked) => {
                 let hash = Hash::from_bytes(asked.hash.as_ref().try_into().unwrap());
                 let found = query::access_record(self.tables, &LeafHash::from_hash(hash)).unwrap();
-                let mut answer = pb::RecordAnswer::default();
-                if let Some(found) = found {
-                    answer.vault = found.vault.as_bytes().to_vec().into();
-                    answer.replaced = found.replaced.map_or(0, |at| at.sequence);
-                    answer.record = Some(self.leaf(found.record));
-                }
-                Answer::Record(answer)
+                let tables = self.tables;
+                let chain = std::iter::successors(found, |found| {
+                    query::previous_record(tables, &found.record).unwrap()
+                });
+                let mut records =
+                    chain.take(asked.earlier as usize + 1).map(|found| pb::RecordAnswer {
+                        vault: found.vault.as_bytes().to_vec().into(),
+                        replaced: found.replaced.map_or(0, |at| at.sequence),
+                        record: Some(self.leaf(found.record)),
+                        earlier: Vec::new(),
+                    });
+                let requested = records.next().unwrap_or_default();
+                Answer::Record(pb::RecordAnswer { earlier: records.collect(), ..requested })
+            }
+            Query::Path(asked) => {
+                let found =
+                    query::path(self.tables, principal, &inode(&asked.inode)).map_err(refused)?;
+                Answer::Path(pb::PathAnswer {
+                    root: found.root.as_bytes().to_vec().into(),
+                    steps: found.steps.into_iter().map(|step| self.entry(step)).collect(),
+                    is_linked: found.is_linked,
+                    is_live: found.is_live,
+                })
+            }
+            Query::VaultsBelow(asked) => {
+                let found = query::vaults_below(self.tables, principal, &inode(&asked.directory))
+                    .map_err(refused)?;
+                let vaults = found.iter().map(|vault| vault.as_bytes().to_vec().into()).collect();
+                Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
+            }
+            Query::EarlierKeys(asked) => {
+                let found =
+                    query::earlier_keys(self.tables, principal, &inode(&asked.inode), asked.before);
+                Answer::EarlierKeys(pb::EarlierKeysAnswer {
+                    keys: former_keys(found.map_err(refused)?),
+                })
             }
             Query::User(asked) => {
                 let found = match PrincipalId::try_from(&asked.principal[..]) {
@@ -648,6 +677,9 @@ fn refused(error: QueryError) -> Status {
     match error {
         QueryError::Denied => Status::permission_denied("not allowed"),
         QueryError::NotFound => Status::not_found("not found"),
+        QueryError::NoHistory { .. } => {
+            status(Code::FailedPrecondition, "NO_HISTORY", "no history", &[])
+        }
         other => Status::failed_precondition(other.to_string()),
     }
 }

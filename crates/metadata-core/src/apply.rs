@@ -24,8 +24,9 @@ use coffer_model::time::LogTime;
 
 use crate::command::{Prepared, Reply};
 use crate::state::{
-    CORE_VERSION_ACCESS, CORE_VERSION_HISTORY, CORE_VERSION_MAX, CORE_VERSION_PUBLIC, LoggedOp,
-    OpRef, Repeat, Row, Suspension, Usage, load, meta, op_key, parse, repeat_key,
+    CORE_VERSION_ACCESS, CORE_VERSION_HISTORY, CORE_VERSION_MAX, CORE_VERSION_PUBLIC,
+    CORE_VERSION_REVOKE, LoggedOp, OpRef, Repeat, Row, Suspension, Usage, load, meta, op_key,
+    parse, repeat_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -135,6 +136,7 @@ fn known_since(op: &Op) -> u32 {
         | Op::EndSessions
         | Op::RenewUser { .. } => CORE_VERSION_ACCESS,
         Op::CountDownload { .. } => CORE_VERSION_PUBLIC,
+        Op::Revoke { .. } => CORE_VERSION_REVOKE,
     }
 }
 

@@ -32,6 +32,7 @@ use crate::tables::{Table, TableError, Tables};
 mod access;
 mod listing;
 mod past;
+mod path;
 mod people;
 mod placement;
 mod policy;
@@ -40,10 +41,12 @@ mod whereabouts;
 
 pub use access::{
     FoundKey, FoundKeys, FoundRecord, FoundVault, ReadsAs, Shared, access_record, downloads,
-    has_lost_since, may_read, people_behind, shared_by, shared_with, sharers, vaults, void_tickets,
+    earlier_keys, has_lost_since, may_read, people_behind, previous_record, shared_by, shared_with,
+    sharers, vaults, void_tickets,
 };
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
+pub use path::{FoundPath, path, vaults_below};
 pub use people::{Registrant, registrants};
 pub use placement::{feed, feed_position, files_of, layouts, proofs, releasable, rows_of};
 pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
@@ -660,7 +663,7 @@ pub fn principal_named(
             Some(FoundPrincipal { name, record, home: None, renewals })
         }
         (None, Some(group)) => {
-            let home = access::vault_at(tables, &group.leaf.home)?;
+            let home = access::vault_with_keys(tables, &group.leaf.home, 0)?;
             let renewals = renewals(tables, &group.leaf.founder)?;
             Some(FoundPrincipal { name, record: found(group), home, renewals })
         }

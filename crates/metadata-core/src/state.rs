@@ -14,7 +14,7 @@ use coffer_model::time::LogTime;
 use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
-pub const CORE_VERSION_MAX: u32 = 7;
+pub const CORE_VERSION_MAX: u32 = 8;
 /// The version a new cluster begins with. A later one comes into force by an op, once every member
 /// understands it. It never changes: a member that applies the first entry of a log years later has to come
 /// to the state that those came to who applied it first.
@@ -34,6 +34,9 @@ pub const CORE_VERSION_HISTORY: u32 = 5;
 pub const CORE_VERSION_ACCESS: u32 = 6;
 /// The version from which something can be shared with everybody, and downloads of it are counted.
 pub const CORE_VERSION_PUBLIC: u32 = 7;
+/// The version from which members can be revoked without a key, any key can be rotated on demand, and a user keeps the history
+/// they could see when they are put on another list.
+pub const CORE_VERSION_REVOKE: u32 = 8;
 
 /// Which op set a leaf.
 #[derive(

@@ -45,6 +45,22 @@ pub struct AccessLeaf {
     pub padding: bool,
 }
 
+impl AccessLeaf {
+    /// Whether this record differs from `previous` in its keys only.
+    pub fn changes_only_keys(&self, previous: &Self) -> bool {
+        let rotated = Self {
+            epoch: self.epoch,
+            key_commitment: self.key_commitment,
+            public_key: self.public_key,
+            keys: self.keys,
+            parent: self.parent.clone(),
+            former_key: self.former_key.clone(),
+            ..previous.clone()
+        };
+        rotated == *self
+    }
+}
+
 /// The root key of a vault, sealed to the public key of the next vault above.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ParentKey {
@@ -70,6 +86,21 @@ pub struct FormerKey {
 pub const EVERYBODY: PrincipalId = PrincipalId::from_bytes([0xff; 16]);
 
 impl Member {
+    /// Whether the member's access has not expired or been revoked at this time.
+    pub fn is_active(&self, now: LogTime) -> bool {
+        self.until.is_none_or(|until| until > now)
+    }
+
+    /// Whether a `Revoke` op has ended the member's access.
+    pub fn is_revoked(&self) -> bool {
+        self.until == Some(LogTime::ZERO)
+    }
+
+    /// Whether the member is an administrator without an expiry.
+    pub fn is_permanent_admin(&self) -> bool {
+        self.role == Role::Admin && self.until.is_none()
+    }
+
     /// Everybody in the cluster, as a reader.
     pub const fn everybody() -> Self {
         let identity = PublicKey::from_bytes([0; 32]);
@@ -102,4 +133,35 @@ pub struct MemberKey {
     pub epoch: u32,
     /// The sealed key; empty where the member's time is over.
     pub sealed: Vec<u8>,
+}
+
+/// What a `Revoke` op does. Servers and clients apply the same rule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Revocation {
+    /// The member's expiry becomes zero. The member stays on the list, so the list of keys stays valid.
+    Revokes(PrincipalId),
+    /// A revoked member's expiry is cleared on a list that has no administrator left, so that its files are not lost.
+    Reinstates(PrincipalId),
+}
+
+impl Revocation {
+    /// The difference between two records with their members, if a `Revoke` op may make it.
+    pub fn between(
+        (previous, before): (&AccessLeaf, &[Member]),
+        (next, after): (&AccessLeaf, &[Member]),
+    ) -> Option<Self> {
+        let mut changed = before.iter().zip(after).filter(|(old, new)| old != new);
+        let (old, new) = changed.next()?;
+        let is_only_change = changed.next().is_none()
+            && before.len() == after.len()
+            && *new == Member { until: new.until, ..old.clone() }
+            && *next == AccessLeaf { members: next.members, ..previous.clone() };
+        let is_orphaned = !before.iter().any(Member::is_permanent_admin);
+        match new.until {
+            _ if !is_only_change => None,
+            Some(LogTime::ZERO) => Some(Self::Revokes(new.principal)),
+            None if old.is_revoked() && is_orphaned => Some(Self::Reinstates(new.principal)),
+            _ => None,
+        }
+    }
 }

@@ -30,7 +30,7 @@ pub fn required_role(op: &Op) -> Option<Role> {
         | Op::Rekey { .. }
         | Op::Renew { .. }
         | Op::Move { .. } => Some(Role::Writer),
-        Op::Share { .. } => Some(Role::Admin),
+        Op::Share { .. } | Op::Revoke { .. } => Some(Role::Admin),
     }
 }
 

@@ -214,6 +214,12 @@ pub enum Op {
         /// The file or directory.
         inode: InodeId,
     },
+    /// Revokes one member without the vault's key: a member leaves a group, or a group's administrator revokes access to a
+    /// restricted part of its home. The next writer rotates the key. Since core version 8.
+    Revoke {
+        /// The access record. Only the list of members changes ([`crate::access::Revocation`]).
+        vault: Change<InodeId, AccessLeaf>,
+    },
 }
 
 /// What a new identity signs, so that it cannot be given to a user who does not have it.
@@ -263,7 +269,7 @@ impl Op {
                 changes.extend(entry.as_ref().map(of_entry));
                 changes
             }
-            Self::Rekey { vault } => vec![of_access(vault)],
+            Self::Rekey { vault } | Self::Revoke { vault } => vec![of_access(vault)],
             Self::Renew { entry, .. } => vec![of_entry(entry)],
             Self::Move { from, to, .. } => from.iter().chain([to]).map(of_entry).collect(),
             Self::CreateGroup { group, vault, attrs } => {
@@ -297,12 +303,13 @@ impl Op {
             | Self::Renew { .. }
             | Self::Move { .. }
             | Self::CreateGroup { .. }
+            | Self::Revoke { .. }
             | Self::CountDownload { .. } => false,
         }
     }
 
     /// All names that [`Self::verb`] gives.
-    pub const VERBS: [&str; 21] = [
+    pub const VERBS: [&str; 22] = [
         "close_session",
         "commit",
         "count_download",
@@ -318,6 +325,7 @@ impl Op {
         "renew",
         "renew_user",
         "require",
+        "revoke",
         "seal_session",
         "set_attrs",
         "share",
@@ -350,6 +358,7 @@ impl Op {
             Self::EndSessions => "end_sessions",
             Self::RenewUser { .. } => "renew_user",
             Self::CountDownload { .. } => "count_download",
+            Self::Revoke { .. } => "revoke",
         }
     }
 }

@@ -43,7 +43,9 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
 pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
-        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "there is nothing there"),
+        E::NotFound { .. } | E::UnknownUser { .. } => {
+            (Code::NotFound, "FILE_NOT_FOUND", "there is nothing there")
+        }
         E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name is in use"),
         E::Conflict { .. } => {
             (Code::Aborted, "VERSION_CONFLICT", "it was changed by somebody else meanwhile")

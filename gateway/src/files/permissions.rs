@@ -125,6 +125,13 @@ impl Files {
 
 #[tonic::async_trait]
 impl PermissionsService for Files {
+    async fn rotate_keys(
+        &self,
+        _: Request<pb::RotateKeysRequest>,
+    ) -> Result<Response<pb::RotateKeysResponse>, Status> {
+        Err(Status::unimplemented("RotateKeys"))
+    }
+
     async fn share(
         &self,
         request: Request<pb::ShareRequest>,
@@ -136,7 +143,7 @@ impl PermissionsService for Files {
         let until = message.until.as_ref().map(|until| log_time("until", until)).transpose()?;
         let change = AccessChange::Give { user, role, until };
         let access = self.change_access(&call, &message.path, &change).await?;
-        Ok(Response::new(pb::ShareResponse { access }))
+        Ok(Response::new(pb::ShareResponse { access, ..Default::default() }))
     }
 
     async fn unshare(
@@ -182,7 +189,7 @@ impl PermissionsService for Files {
         let (items, next_page_token) =
             page(items, page_size(message.page_size), &message.page_token);
         let items = items.into_iter().map(shared_item).collect();
-        Ok(Response::new(pb::ListSharedResponse { items, next_page_token }))
+        Ok(Response::new(pb::ListSharedResponse { items, next_page_token, ..Default::default() }))
     }
 
     async fn create_group(
@@ -214,7 +221,7 @@ impl PermissionsService for Files {
         let call = self.admit(request).await?;
         let change = GroupChange::Remove { user: user_name(&call.message.user)? };
         let members = self.change_group(&call, &call.message.group, &change).await?;
-        Ok(Response::new(pb::RemoveMemberResponse { members }))
+        Ok(Response::new(pb::RemoveMemberResponse { members, ..Default::default() }))
     }
 
     async fn list_members(
@@ -238,7 +245,7 @@ impl PermissionsService for Files {
             pb::Group { name: name.to_string(), admin }
         };
         let groups = groups.into_iter().map(group).collect();
-        Ok(Response::new(pb::ListGroupsResponse { groups }))
+        Ok(Response::new(pb::ListGroupsResponse { groups, ..Default::default() }))
     }
 }
 

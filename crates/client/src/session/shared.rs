@@ -129,7 +129,7 @@ impl Session {
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
             shares: Shares::default(),
         };
-        Ok(Self { shared: Arc::new(shared), at: None })
+        Ok(Self { shared: Arc::new(shared), at: None, skipped: None })
     }
 
     /// Leaves the session with the cluster, sealed under a token, so that who shows the token at any
@@ -199,7 +199,7 @@ impl Session {
 
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
-        Self { shared: Arc::clone(&self.shared), at: Some(at) }
+        Self { at: Some(at), ..self.clone() }
     }
 
     /// The revision that an answer of `revision` is about.

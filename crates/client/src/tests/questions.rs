@@ -51,7 +51,8 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
     let walk = Query::Walk(pb::WalkQuery { directory: directory.clone(), tags, want, at });
     let content = pb::ContentQuery { inode: file.clone(), version: 1, from_slot: 0, to_slot: 1 };
     let holdings = pb::HoldingsQuery { directory: directory.clone(), tag, before: None, limit: 0 };
-    let trash = pb::TrashQuery { directory, after: None, limit: 0, replaced: true };
+    let trash =
+        pb::TrashQuery { directory: directory.clone(), after: None, limit: 0, replaced: true };
     vec![
         ("walk", For::Readers, vec![walk]),
         ("object", For::Readers, objects.iter().map(object).collect()),
@@ -70,11 +71,26 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
             For::Readers,
             vec![Query::Whereabouts(pb::WhereaboutsQuery { inode: file.clone() })],
         ),
+        ("path", For::Readers, vec![Query::Path(pb::PathQuery { inode: file.clone() })]),
+        (
+            "vaults_below",
+            For::Readers,
+            vec![Query::VaultsBelow(pb::VaultsBelowQuery { directory })],
+        ),
+        (
+            "earlier_keys",
+            For::Readers,
+            vec![Query::EarlierKeys(pb::EarlierKeysQuery { inode: file.clone(), before: 2 })],
+        ),
         ("vaults", For::Readers, vec![Query::Vaults(pb::VaultsQuery { inode: file })]),
         // Tested below: it is answered, with as much as the caller may know.
         ("shared", For::All, vec![Query::Shared(pb::SharedQuery::default())]),
         // Who knows the hash has seen a change that was signed under it.
-        ("record", For::All, vec![Query::Record(pb::RecordQuery { hash: known.record.clone() })]),
+        (
+            "record",
+            For::All,
+            vec![Query::Record(pb::RecordQuery { hash: known.record.clone(), earlier: 0 })],
+        ),
         ("user", For::All, vec![Query::User(user)]),
     ]
 }

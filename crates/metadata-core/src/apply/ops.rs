@@ -10,6 +10,7 @@ mod keys;
 pub(crate) mod losses;
 mod names;
 mod renewals;
+mod revoke;
 mod sharing;
 
 use coffer_model::authorize::{self, AccessList, highest_role};
@@ -75,6 +76,7 @@ pub(crate) fn apply<T: Tables>(
         Op::EndSessions => step.end_sessions()?,
         Op::RenewUser { user, vault, consent } => step.renew_user(user, vault, consent)?,
         Op::CountDownload { inode } => step.count_download(inode)?,
+        Op::Revoke { vault } => step.revoke(vault)?,
     }
     Ok(step.charged)
 }
@@ -111,9 +113,11 @@ impl Allowance {
             // New content that comes along has no such privilege; `put_head` sees to that.
             Op::Commit { head, attrs: None } if head.change.leaf.restored > 0 => Self::Unbounded,
             // A list that loses somebody has no bound; `share` sees to that.
-            Op::Rename { .. } | Op::SetAttrs { .. } | Op::Share { .. } | Op::Move { .. } => {
-                Self::Twice
-            }
+            Op::Rename { .. }
+            | Op::SetAttrs { .. }
+            | Op::Share { .. }
+            | Op::Revoke { .. }
+            | Op::Move { .. } => Self::Twice,
             Op::Register { .. }
             | Op::UpdateUser { .. }
             | Op::OpenSession { .. }

@@ -6,6 +6,7 @@ use coffer_model::access::{EVERYBODY, Member, MemberKey};
 use coffer_model::authorize::Listed;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{Kind, LeafHash, Role};
+use coffer_model::op::Op;
 use coffer_model::ticket::TICKET_MS_MAX;
 use coffer_model::time::LogTime;
 
@@ -14,15 +15,17 @@ use crate::access::{self, Reader, record, shared_vault};
 use crate::apply::tree::{any_place, inode_state};
 use crate::query::last_name;
 use crate::state::{
-    AccessRecord, AccessRow, KeptKey, LOSSES_KEPT_MS, ListedGroup, OpRef, after_prefix,
-    former_key_key, load, loss_key, parse,
+    AccessRecord, AccessRow, KeptKey, LOSSES_KEPT_MS, ListedGroup, LoggedOp, OpRef, after_prefix,
+    former_key_key, load, loss_key, op_key, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
 /// How far the clock of the member that gave a ticket may be ahead of log time for the ticket to be void at once.
 const TICKET_CLOCKS_DIFFER_MS: u64 = 5000;
-/// The most former keys of one inode in an answer: each stands for somebody who lost access.
+/// The most previous keys that come with an entry or vault; [`earlier_keys`] gives the rest.
 const FORMER_KEYS_MAX: u32 = 1024;
+/// The most previous keys in one page of [`earlier_keys`]: about 1 MiB.
+const EARLIER_KEYS_MAX: u32 = 8192;
 
 /// The access record of a vault that is shared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -136,8 +139,11 @@ pub fn vaults(
     principal: PrincipalId,
     inode: &InodeId,
 ) -> Result<Vec<FoundVault>, QueryError> {
-    super::readable(tables, principal, inode)?;
     let place = any_place(tables, inode)?;
+    // A group's administrators see every list in its home.
+    if !access::owns(tables, principal, &place.home)? {
+        super::readable(tables, principal, inode)?;
+    }
     let mut vaults = Vec::with_capacity(place.vaults.len());
     let mut is_restricted = false;
     for vault in &place.vaults {
@@ -155,12 +161,21 @@ pub(super) fn vault_at(
     tables: &impl Tables,
     vault: &InodeId,
 ) -> Result<Option<FoundVault>, QueryError> {
+    vault_with_keys(tables, vault, FORMER_KEYS_MAX)
+}
+
+/// The same with at most `count` previous keys.
+pub(super) fn vault_with_keys(
+    tables: &impl Tables,
+    vault: &InodeId,
+    count: u32,
+) -> Result<Option<FoundVault>, QueryError> {
     let Some(state) = shared_vault(tables, vault)? else { return Ok(None) };
     let inode = inode_state(tables, vault)?.ok_or(QueryError::NotFound)?;
     let row = record(tables, &state)?.row;
     let record = FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time };
     let (keys, since) = (row.second_payload, state.since);
-    let former_keys = former_keys(tables, vault, state.epoch)?;
+    let former_keys = keys_before(tables, vault, state.epoch, count)?;
     let place = any_place(tables, vault)?;
     let is_in_force = access::is_in_force(tables, &place, &state, log_time(tables)?)?;
     let mut renewals = Vec::new();
@@ -192,6 +207,21 @@ pub fn access_record(
         let record = FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time };
         FoundRecord { vault, record, replaced }
     }))
+}
+
+/// The access record that this one replaced.
+pub fn previous_record(
+    tables: &impl Tables,
+    record: &FoundLeaf,
+) -> Result<Option<FoundRecord>, TableError> {
+    let logged: Option<LoggedOp> = load(tables, Table::LogOps, &op_key(record.at))?;
+    let expected = match logged.map(|logged| parse(Table::LogOps, &logged.op)).transpose()? {
+        Some(Op::Share { vault, .. } | Op::Rekey { vault } | Op::Revoke { vault }) => {
+            vault.expected
+        }
+        _ => None,
+    };
+    expected.map_or(Ok(None), |hash| access_record(tables, &hash))
 }
 
 /// What is shared with somebody by lists of its own, after a vault; and where to go on if there is more. Others are told only
@@ -226,8 +256,11 @@ pub fn shared_with(
         let access: AccessRow = parse(Table::Access, &value)?;
         let is_over = access.until.is_some_and(|until| until <= now);
         // What was deleted is nothing that anybody has.
-        let is_there = crate::apply::tree::live_place(tables, &vault, None).is_ok();
+        let place = crate::apply::tree::live_place(tables, &vault, None).ok();
+        let is_there = place.is_some();
+        let owns = place.map_or(Ok(false), |place| access::owns(tables, asks, &place.home))?;
         let may_know = is_member
+            || owns
             || matches!(reader(tables, asks, &vault), Ok(Reader { role: Role::Admin, .. }));
         if !is_over
             && is_there
@@ -300,7 +333,11 @@ pub fn people_behind(
     let Some(group) = access::group(tables, principal)? else { return Ok(vec![*principal]) };
     let Some(home) = shared_vault(tables, &group.leaf.home)? else { return Ok(Vec::new()) };
     let members = access::members_of(tables, &home)?;
-    Ok(members.into_iter().map(|member| member.principal).collect())
+    Ok(members
+        .into_iter()
+        .filter(|member| !member.is_revoked())
+        .map(|member| member.principal)
+        .collect())
 }
 
 /// How many users have fetched something that is published.
@@ -337,7 +374,27 @@ pub(super) fn former_keys(
     inode: &InodeId,
     latest: u32,
 ) -> Result<Vec<FoundKey>, TableError> {
-    let from = former_key_key(inode, latest.saturating_sub(FORMER_KEYS_MAX));
+    keys_before(tables, inode, latest, FORMER_KEYS_MAX)
+}
+
+/// One page of the keys of an inode before a generation, the latest first. They are encrypted under the later ones.
+pub fn earlier_keys(
+    tables: &impl Tables,
+    principal: PrincipalId,
+    inode: &InodeId,
+    before: u32,
+) -> Result<Vec<FoundKey>, QueryError> {
+    reader(tables, principal, inode)?;
+    Ok(keys_before(tables, inode, before, EARLIER_KEYS_MAX)?)
+}
+
+fn keys_before(
+    tables: &impl Tables,
+    inode: &InodeId,
+    latest: u32,
+    count: u32,
+) -> Result<Vec<FoundKey>, TableError> {
+    let from = former_key_key(inode, latest.saturating_sub(count));
     let to = former_key_key(inode, latest);
     let rows = tables.scan(Table::FormerKeys, &from, &to, usize::MAX)?;
     let key = |(key, value): &(Vec<u8>, Vec<u8>)| {

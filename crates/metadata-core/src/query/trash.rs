@@ -2,7 +2,7 @@
 
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::PATH_DEPTH_MAX;
-use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
+use coffer_model::object::{EntryKey, EntryLeaf};
 use coffer_model::time::LogTime;
 
 use super::past::{Holding, kept_state};
@@ -105,18 +105,9 @@ fn trashed(
         *rows_read += 1;
         let Some(state) = kept_state(tables, &at)? else { return Ok(None) };
         let Some((key, row)) = last_name(tables, &at, &state)? else { return Ok(None) };
-        let held = Holding::of(row.clone())?;
-        ended = ended.or(held.ended);
+        ended = ended.or(Holding::of(row.clone())?.ended);
         let want = if steps.is_empty() { *want } else { Want::default() };
-        // As it was while it was there.
-        let live = Row {
-            leaf: EntryLeaf { state: EntryState::Live, ..row.leaf.clone() },
-            at: held.began.at,
-            hash: held.began.hash,
-            time: held.began.time,
-            ..row
-        };
-        steps.push(super::entry(tables, key, live, &want)?);
+        steps.push(while_live(tables, key, row, &want)?);
         if key.directory == *directory {
             steps.reverse();
             let Some(ended) = ended else { return Ok(None) };
@@ -149,4 +140,15 @@ pub(crate) fn last_name(
         _ => load(tables, Table::Former, &former_key(&name, began))?,
     };
     Ok(row.map(|row| (name, row)))
+}
+
+/// An entry as it was while the name held its inode.
+pub(super) fn while_live(
+    tables: &impl Tables,
+    key: EntryKey,
+    row: Row<EntryLeaf>,
+    want: &Want,
+) -> Result<FoundEntry, QueryError> {
+    let Holding { leaf, began: FoundLeaf { at, hash, time, .. }, .. } = Holding::of(row.clone())?;
+    super::entry(tables, key, Row { leaf, at, hash, time, ..row }, want)
 }

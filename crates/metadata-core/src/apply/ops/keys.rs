@@ -11,7 +11,7 @@ use super::{Step, check_entry, invalid};
 use crate::access::{generation_at, home_as_registered, is_stale};
 use crate::apply::Stop;
 use crate::apply::tree::Place;
-use crate::state::{CORE_VERSION_ACCESS, KeptKey, former_key_key};
+use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, KeptKey, former_key_key};
 use crate::tables::{Table, Tables};
 
 /// What becomes of the key of something that gets another name.
@@ -32,7 +32,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let place = self.writable_directory(&entry.key.directory, None)?;
         let row = self.live_row(entry)?;
         let (old, new) = (&row.leaf, &entry.leaf);
-        if old.is_vault_root() || !is_stale(self.tables, &entry.key, old)? {
+        let on_demand = self.context.core_version >= CORE_VERSION_REVOKE;
+        if old.is_vault_root() || !(on_demand || is_stale(self.tables, &entry.key, old)?) {
             return Err(invalid(Rule::NothingToRenew));
         }
         check_entry(new)?;
@@ -85,7 +86,11 @@ impl<T: Tables> Step<'_, '_, T> {
                 let is_same = old.key_generation() == new.key_generation();
                 if is_same { Ok(()) } else { Err(invalid(Rule::NextKey)) }
             }
-            NewKey::Renewed(_) if is_one_vault && !self.is_exposed(name, old, was_in)? => {
+            NewKey::Renewed(_)
+                if is_one_vault
+                    && self.context.core_version < CORE_VERSION_REVOKE
+                    && !self.is_exposed(name, old, was_in)? =>
+            {
                 Err(invalid(Rule::NothingToRenew))
             }
             NewKey::Renewed(former) => {

@@ -18,13 +18,14 @@ use coffer_model::time::LogTime;
 
 use super::{Allowance, Step, check_entry, invalid, length};
 use crate::access::{
-    group, home_as_registered, is_in_force, is_stale, owner, parent_of, record, shared_vault,
+    group, home_as_registered, is_in_force, is_stale, owner, parent_of, reader, record,
+    shared_vault,
 };
 use crate::apply::Stop;
 use crate::apply::tree::{Place, inode_state, live_place};
 use crate::state::{
-    AccessRecord, AccessRow, CORE_VERSION_PUBLIC, ListedGroup, Row, Usage, VaultState, access_key,
-    load, parse, renewal_key,
+    AccessRecord, AccessRow, CORE_VERSION_PUBLIC, CORE_VERSION_REVOKE, ListedGroup, Row, Usage,
+    VaultState, access_key, load, parse, renewal_key,
 };
 use crate::tables::{Table, Tables};
 
@@ -71,9 +72,9 @@ pub(super) struct Lists {
     /// The groups among them.
     pub(super) groups: Vec<ListedGroup>,
     /// The encoded list of their keys.
-    keys: Vec<u8>,
+    pub(super) keys: Vec<u8>,
     /// When the next member loses access who gets the key.
-    next_until: Option<LogTime>,
+    pub(super) next_until: Option<LogTime>,
 }
 
 impl<T: Tables> Step<'_, '_, T> {
@@ -102,6 +103,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let members = &lists.members;
         self.check_fixed(new, &place, inode, &lists)?;
         self.check_people(new, &former, &lists)?;
+        let visible = self.visible_history(&place, &former.members, members)?;
         if let Some(entry) = entry {
             let row = self.live_row(entry)?;
             state.vault = true;
@@ -135,12 +137,48 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let others_count = is_elsewhere || new.restricted != former.restricted;
         let since = if is_first || others_count { self.at.sequence } else { former.since };
+        let hides_history =
+            new.restricted != former.restricted || is_elsewhere && !self.keeps_visible_history();
         let inherits_since =
-            if others_count && !is_first { self.at.sequence } else { former.inherits_since };
+            if hides_history && !is_first { self.at.sequence } else { former.inherits_since };
         if new.restricted && !former.restricted {
             self.note_left_lists(place.vaults.get(1..).unwrap_or_default())?;
         }
-        self.put_access(vault, former, &place, lists, (since, inherits_since))
+        self.put_access(vault, former, &place, lists, (since, inherits_since))?;
+        for (principal, since) in visible {
+            let key = access_key(&principal, inode);
+            if let Some(mut row) = load::<AccessRow>(self.tables, Table::Access, &key)? {
+                row.since.sequence = row.since.sequence.min(since);
+                self.tables.put(Table::Access, &key, encode(&row));
+            }
+        }
+        Ok(())
+    }
+
+    /// A new parent vault needs to hide no history: moves are in [`Table::Adopted`], and each list knows when a member joined.
+    fn keeps_visible_history(&self) -> bool {
+        self.context.core_version >= CORE_VERSION_REVOKE
+    }
+
+    /// The users who join a list and already have access through another, with the log entry from which they see its history.
+    fn visible_history(
+        &self,
+        place: &Place,
+        before: &[Member],
+        members: &[Member],
+    ) -> Result<Vec<(PrincipalId, u64)>, Stop> {
+        // The group that owns the home sees everything, but its members do not.
+        let (mut visible, owner) = (Vec::new(), owner(self.tables, &place.home)?);
+        for Member { principal, .. } in members.iter().filter(|_| self.keeps_visible_history()) {
+            let joins = before.binary_search_by_key(principal, |old| old.principal).is_err();
+            if (joins || *principal == self.context.header.principal)
+                && Some(*principal) != owner
+                && let Some(reader) = reader(self.tables, *principal, place, self.context.time)?
+            {
+                visible.push((*principal, reader.since));
+            }
+        }
+        Ok(visible)
     }
 
     pub(super) fn rekey(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), Stop> {
@@ -158,16 +196,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if former.is_in_force {
             return Err(invalid(Rule::NothingToRenew));
         }
-        let only_keys_change = AccessLeaf {
-            epoch: new.epoch,
-            key_commitment: new.key_commitment,
-            public_key: new.public_key,
-            keys: new.keys,
-            parent: new.parent.clone(),
-            former_key: new.former_key.clone(),
-            ..old.clone()
-        } == *new;
-        if !only_keys_change {
+        if !new.changes_only_keys(old) {
             return Err(invalid(Rule::AccessRecord));
         }
         let lists = self.lists(new, Some(record))?;
@@ -184,7 +213,8 @@ impl<T: Tables> Step<'_, '_, T> {
         self.check_epoch(new, &former, true)?;
         let is_elsewhere = new.parent.as_ref().map(|parent| parent.vault) != former.parent;
         let since = if is_elsewhere {
-            (self.at.sequence, self.at.sequence)
+            let keeps = self.keeps_visible_history();
+            (self.at.sequence, if keeps { former.inherits_since } else { self.at.sequence })
         } else {
             (former.since, former.inherits_since)
         };
@@ -212,7 +242,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 
     /// What a vault has been so far.
-    fn former(&self, vault: &InodeId, place: &Place) -> Result<Former, Stop> {
+    pub(super) fn former(&self, vault: &InodeId, place: &Place) -> Result<Former, Stop> {
         if let Some(row) = home_as_registered(self.tables, vault)? {
             return Ok(Former { hash: Some(row.hash), ..Former::nothing(row.leaf.epoch) });
         }
@@ -495,7 +525,10 @@ impl<T: Tables> Step<'_, '_, T> {
             gone.extend(row.filter(|_| !was_over).map(|row| (member.principal, row)));
             self.tables.delete(Table::Access, &key);
         }
-        for Member { principal, role, until, .. } in members {
+        // Membership of a group is looked up without its expiry, so a revoked member has no row.
+        let drops_revoked = self.context.core_version >= CORE_VERSION_REVOKE;
+        let listed = members.iter().filter(|member| !(drops_revoked && member.is_revoked()));
+        for Member { principal, role, until, .. } in listed {
             let before = gone.get(principal);
             let row = AccessRow {
                 role: *role,

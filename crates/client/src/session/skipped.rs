@@ -1,0 +1,37 @@
+//! Items of a listing that fail verification. Any user can share a damaged item with another, so one must not hide the rest; but
+//! none is left out silently.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::Session;
+use crate::error::ClientError;
+
+/// Failures that are kept for the report; the first ones say enough.
+const SKIPPED_MAX: usize = 100;
+
+pub(super) type Skipped = Arc<Mutex<Vec<ClientError>>>;
+
+impl Session {
+    /// The same session, whose listings skip what fails verification. The caller must report [`Self::skipped`].
+    #[must_use]
+    pub fn tolerant(&self) -> Self {
+        Self { skipped: Some(Skipped::default()), ..self.clone() }
+    }
+
+    /// Takes the failures that a tolerant session has recorded.
+    pub fn skipped(&self) -> Vec<ClientError> {
+        let Some(skipped) = &self.skipped else { return Vec::new() };
+        std::mem::take(&mut skipped.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Records a failure if the session is tolerant, and returns it otherwise.
+    pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {
+        let Some(skipped) = &self.skipped else { return Err(error) };
+        let mut skipped = skipped.lock().unwrap_or_else(PoisonError::into_inner);
+        let text = error.to_string();
+        if skipped.len() < SKIPPED_MAX && skipped.iter().all(|known| known.to_string() != text) {
+            skipped.push(error);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! Revoking a member without the vault's key. Servers reject the member at once, and reject writes until the key is rotated.
+
+use coffer_model::access::{AccessLeaf, Member, MemberKey, Revocation};
+use coffer_model::encoding::decode;
+use coffer_model::id::InodeId;
+use coffer_model::object::Object;
+use coffer_model::op::{Change, Rejection, Rule};
+use coffer_model::time::LogTime;
+
+use super::sharing::Lists;
+use super::{Allowance, Step, expect, invalid};
+use crate::access::{group, owns, record, shared_vault};
+use crate::apply::Stop;
+use crate::apply::tree::live_place;
+use crate::state::{ListedGroup, parse};
+use crate::tables::{Table, Tables};
+
+impl<T: Tables> Step<'_, '_, T> {
+    pub(super) fn revoke(&mut self, vault: &Change<InodeId, AccessLeaf>) -> Result<(), Stop> {
+        let (inode, author) = (&vault.key, self.context.header.principal);
+        let place = live_place(self.tables, inode, None)?;
+        let state = shared_vault(self.tables, inode)?.ok_or(Rejection::Denied)?;
+        let is_home = *inode == place.home;
+        let may_revoke = is_home || owns(self.tables, author, &place.home)?;
+        if !may_revoke || group(self.tables, &state.owner)?.is_none() {
+            return Err(Rejection::Denied.into());
+        }
+        // Clients verify the op against these two records.
+        if !self.context.cited.contains(inode) || !self.context.cited.contains(&place.home) {
+            return Err(Rejection::AccessChanged.into());
+        }
+        let row = record(self.tables, &state)?.row;
+        expect(Object::Vault(*inode), Some(&row), vault.expected)?;
+        let before: Vec<Member> = parse(Table::AccessRecords, &row.payload)?;
+        let members = self.context.payload(&vault.leaf.members, None)?;
+        let members: Vec<Member> =
+            decode("list of members", &members).map_err(|_| invalid(Rule::VaultMembers))?;
+        let revocation = Revocation::between((&row.leaf, &before), (&vault.leaf, &members));
+        let revocation = revocation.ok_or_else(|| invalid(Rule::AccessRecord))?;
+        if is_home && revocation != Revocation::Revokes(author) {
+            return Err(Rejection::Denied.into());
+        }
+        if is_home && !members.iter().any(Member::is_permanent_admin) {
+            return Err(invalid(Rule::GroupMembers));
+        }
+        match revocation {
+            Revocation::Revokes(_) => self.allowance = Allowance::Unbounded,
+            Revocation::Reinstates(who) => {
+                let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
+                let mut keys = members.iter().zip(&keys);
+                if !keys.any(|(member, key)| member.principal == who && !key.sealed.is_empty()) {
+                    return Err(invalid(Rule::SealedKeyLength));
+                }
+            }
+        }
+        let with_expiry = |group: &ListedGroup| {
+            let member = members.iter().find(|member| member.principal == group.principal);
+            ListedGroup { until: member.and_then(|member| member.until), ..*group }
+        };
+        let groups = state.groups.iter().map(with_expiry).collect();
+        let lists =
+            Lists { members, groups, keys: row.second_payload, next_until: Some(LogTime::ZERO) };
+        let previous = self.former(inode, &place)?;
+        self.put_access(vault, previous, &place, lists, (state.since, state.inherits_since))
+    }
+}

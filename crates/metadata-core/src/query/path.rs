@@ -1,0 +1,94 @@
+//! Finding files and directories by inode: the path to one, and the shares below one.
+
+use std::collections::BTreeSet;
+
+use coffer_model::id::{InodeId, PrincipalId};
+
+use super::past::kept_state;
+use super::trash::{last_name, while_live};
+use super::{FoundEntry, QueryError, Want, is_denied, readable};
+use crate::access::{owner, owns, vaults_listing};
+use crate::apply::Stop;
+use crate::apply::tree::any_place;
+use crate::tables::Tables;
+
+/// The current path to an inode, or its last one if it was removed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FoundPath {
+    /// The outermost vault from which the caller can follow the path.
+    pub root: InodeId,
+    /// The entries from there, each as it was while live. The inode's own has its attributes and current version.
+    pub steps: Vec<FoundEntry>,
+    /// Whether the inode has a name.
+    pub is_linked: bool,
+    /// Whether it and all directories above it have one.
+    pub is_live: bool,
+}
+
+/// The path to an inode. A group's administrator who cannot read the inode gets the path to the restricted entry that hides it.
+pub fn path(
+    tables: &impl Tables,
+    principal: PrincipalId,
+    inode: &InodeId,
+) -> Result<FoundPath, QueryError> {
+    let place = any_place(tables, inode)?;
+    let mut root = place.home;
+    match readable(tables, principal, inode) {
+        Ok(_) => {
+            for vault in &place.vaults {
+                if is_denied(tables, principal, vault)? {
+                    break;
+                }
+                root = *vault;
+            }
+        }
+        Err(QueryError::Denied) if owns(tables, principal, &place.home)? => {}
+        Err(error) => return Err(error),
+    }
+    let mut steps = Vec::new();
+    for level in place.levels.iter().rev().skip_while(|level| level.inode != root).skip(1) {
+        let state = kept_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
+        let (key, row) = last_name(tables, &level.inode, &state)?.ok_or(QueryError::NotFound)?;
+        let is_closed = state.vault && is_denied(tables, principal, &level.inode)?;
+        let is_wanted = level.inode == *inode && !is_closed;
+        let want = Want { attrs: is_wanted, head: is_wanted, ..Want::default() };
+        let step = while_live(tables, key, row, &want)?;
+        if is_closed {
+            steps.push(FoundEntry { vault: None, ..step });
+            break;
+        }
+        steps.push(step);
+    }
+    let is_linked = place.levels.first().is_some_and(|level| level.is_linked);
+    let is_live = place.levels.iter().all(|level| level.is_linked);
+    Ok(FoundPath { root, steps, is_linked, is_live })
+}
+
+/// The shared vaults inside a directory, which may itself be in the trash, outermost first: those that the caller can read, and
+/// on whose lists the caller or the home's owner is.
+pub fn vaults_below(
+    tables: &impl Tables,
+    principal: PrincipalId,
+    directory: &InodeId,
+) -> Result<Vec<InodeId>, QueryError> {
+    readable(tables, principal, directory)?;
+    let home = any_place(tables, directory)?.home;
+    let mut below = BTreeSet::new();
+    for listed in owner(tables, &home)?.into_iter().chain([principal]).collect::<BTreeSet<_>>() {
+        for vault in vaults_listing(tables, &listed)? {
+            let place = match any_place(tables, &vault) {
+                Ok(place) => place,
+                Err(Stop::Refused(_)) => continue,
+                Err(Stop::Store(error)) => return Err(error.into()),
+            };
+            let depth = place.levels.iter().position(|level| level.inode == *directory);
+            if let Some(depth @ 1..) = depth
+                && place.levels[..depth].iter().all(|level| level.is_linked)
+                && !is_denied(tables, principal, &vault)?
+            {
+                below.insert((depth, vault));
+            }
+        }
+    }
+    Ok(below.into_iter().map(|(_, vault)| vault).collect())
+}
