@@ -636,6 +636,7 @@ impl FilesService for Files {
         Ok(Response::new(pb::FilesServiceListResponse {
             files: files.collect::<Result<_, _>>()?,
             next_page_token: page.next.unwrap_or_default(),
+            ..Default::default()
         }))
     }
 
@@ -761,6 +762,7 @@ impl FilesService for Files {
                 file: Some(file(&path, stat)),
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,
+                ..Default::default()
             }));
         }
         let which = match (message.version, message.revision) {

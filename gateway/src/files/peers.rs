@@ -36,6 +36,7 @@ fn message(message: Message) -> pb::Message {
         name,
         bytes,
         content: Some(content),
+        ..Default::default()
     }
 }
 
@@ -68,13 +69,13 @@ impl Files {
         let names = names.map_err(|error| self.refused(&hash, &error))?;
         if message.names_only {
             let path = String::new();
-            return Ok(Response::new(pb::PublishResponse { path, names }));
+            return Ok(Response::new(pb::PublishResponse { path, names, ..Default::default() }));
         }
         let about = Some(message.about).filter(|about| !about.is_empty());
         let options = PublishOptions { about, ..PublishOptions::default() };
         let published = session.publish(&path, &options, &Silent).await;
         let path = published.map_err(|error| self.refused(&hash, &error))?.exact();
-        Ok(Response::new(pb::PublishResponse { path, names }))
+        Ok(Response::new(pb::PublishResponse { path, names, ..Default::default() }))
     }
 
     pub(crate) async fn unpublish(
@@ -102,7 +103,7 @@ impl Files {
         let next = found.last().filter(|_| !is_last).map(|item| item.path.exact());
         let items = found.into_iter().map(item).collect();
         let next_page_token = next.unwrap_or_default();
-        Ok(Response::new(pb::SearchResponse { items, next_page_token }))
+        Ok(Response::new(pb::SearchResponse { items, next_page_token, ..Default::default() }))
     }
 
     pub(crate) async fn send_message(
@@ -136,6 +137,11 @@ impl Files {
             inbox.map_err(|error| self.refused(&call.hash, &error))?;
         let unknown = unknown.into_iter().map(|(name, count)| (name.to_string(), count)).collect();
         let messages = messages.into_iter().map(message).collect();
-        Ok(Response::new(pb::ListMessagesResponse { messages, unknown, more }))
+        Ok(Response::new(pb::ListMessagesResponse {
+            messages,
+            unknown,
+            more,
+            ..Default::default()
+        }))
     }
 }
