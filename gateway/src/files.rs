@@ -758,7 +758,6 @@ impl FilesService for Files {
             let back = back.map_err(refused)?;
             let stat = session.stat(&path).await.map_err(refused)?;
             return Ok(Response::new(pb::RestoreResponse {
-                access: Vec::new(),
                 file: Some(file(&path, stat)),
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,

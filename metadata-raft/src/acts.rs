@@ -130,7 +130,7 @@ pub(crate) fn of_question(question: &Question) -> Act {
         }
         Question::Holdings { name, .. } => (LIST, Some(&name.directory)),
         Question::Whereabouts(inode)
-        | Question::Vaults(inode)
+        | Question::Vaults { inode, .. }
         | Question::Path(inode)
         | Question::VaultsBelow(inode)
         | Question::EarlierKeys { inode, .. }
@@ -143,7 +143,7 @@ pub(crate) fn of_question(question: &Question) -> Act {
         | Question::Request(_)
         | Question::Shared { .. }
         | Question::Record { .. }
-        | Question::Principal(_) => (LIST, None),
+        | Question::Principal { .. } => (LIST, None),
     };
     act_on(action, id)
 }

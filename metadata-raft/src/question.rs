@@ -33,13 +33,13 @@ pub(crate) enum Question {
     Trash { directory: InodeId, after: Option<TrashPlace>, limit: usize, replaced: bool },
     Request(RequestId),
     Whereabouts(InodeId),
-    Vaults(InodeId),
+    Vaults { inode: InodeId, without_keys: bool },
     Shared { with: Option<PrincipalId>, after: Option<InodeId>, limit: usize },
     Record { hash: LeafHash, earlier: u32 },
     Path(InodeId),
     VaultsBelow(InodeId),
     EarlierKeys { inode: InodeId, before: u32 },
-    Principal(Named),
+    Principal { named: Named, without_keys: bool },
 }
 
 impl Question {
@@ -111,7 +111,9 @@ impl Question {
             Some(pb::query::Query::Whereabouts(query)) => {
                 Ok(Self::Whereabouts(inode(&query.inode)?))
             }
-            Some(pb::query::Query::Vaults(query)) => Ok(Self::Vaults(inode(&query.inode)?)),
+            Some(pb::query::Query::Vaults(query)) => {
+                Ok(Self::Vaults { inode: inode(&query.inode)?, without_keys: query.without_keys })
+            }
             Some(pb::query::Query::Shared(query)) => {
                 let after = (!query.after.is_empty()).then(|| inode(&query.after));
                 let with = (!query.principal.is_empty()).then(|| user(&query.principal));
@@ -131,10 +133,13 @@ impl Question {
             Some(pb::query::Query::EarlierKeys(query)) => {
                 Ok(Self::EarlierKeys { inode: inode(&query.inode)?, before: query.before })
             }
-            Some(pb::query::Query::User(query)) => Ok(Self::Principal(match query.name {
-                name if query.principal.is_empty() && !name.is_empty() => Named::Name(name),
-                _ => Named::Id(user(&query.principal)?),
-            })),
+            Some(pb::query::Query::User(query)) => Ok(Self::Principal {
+                without_keys: query.without_keys,
+                named: match query.name {
+                    name if query.principal.is_empty() && !name.is_empty() => Named::Name(name),
+                    _ => Named::Id(user(&query.principal)?),
+                },
+            }),
             None => Err(invalid("QUERIES", "a query is empty, or of a kind not known here")),
         }
     }
@@ -214,9 +219,9 @@ impl Question {
                     is_live: place.is_live,
                 })
             }
-            Self::Vaults(inode) => {
+            Self::Vaults { inode, without_keys } => {
                 let found = query::vaults(tables, principal, &inode).map_err(query_refused)?;
-                let vaults = found.into_iter().map(|vault| answers.vault(vault));
+                let vaults = found.into_iter().map(|vault| listed(vault, without_keys, answers));
                 let vaults = vaults.collect::<Result<_, _>>()?;
                 pb::answer::Answer::Vaults(pb::VaultsAnswer { vaults })
             }
@@ -264,7 +269,7 @@ impl Question {
                     keys: answers.former_keys(found),
                 })
             }
-            Self::Principal(named) => {
+            Self::Principal { named, without_keys } => {
                 let found = match named {
                     Named::Id(id) => query::principal(tables, &id),
                     Named::Name(name) => query::principal_named(tables, name.as_bytes()),
@@ -273,7 +278,8 @@ impl Question {
                 if let Some(found) = found.map_err(query_refused)? {
                     answer.name = found.name;
                     answer.user = Some(answers.leaf(found.record)?);
-                    answer.home = found.home.map(|home| answers.vault(home)).transpose()?;
+                    answer.home =
+                        found.home.map(|home| listed(home, without_keys, answers)).transpose()?;
                     let renewals = found.renewals.into_iter().map(|leaf| answers.leaf(leaf));
                     answer.renewals = renewals.collect::<Result<_, _>>()?;
                 }
@@ -289,6 +295,18 @@ impl Question {
         };
         Ok(pb::Answer { answer: Some(answer) })
     }
+}
+
+/// A vault that is requested for its list; its previous keys are optional.
+fn listed<T: Tables>(
+    mut vault: query::FoundVault,
+    without_keys: bool,
+    answers: &mut Answers<'_, T>,
+) -> Result<pb::Vault, Status> {
+    if !without_keys {
+        vault.load_former_keys(answers.tables()).map_err(store_failed)?;
+    }
+    answers.vault(vault)
 }
 
 /// An access record with up to `earlier` of those before it, as far as they fit into the answer.

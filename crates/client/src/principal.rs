@@ -76,12 +76,16 @@ impl Principal {
 
 /// A question for a user or group by id.
 pub(crate) fn by_id(principal: &PrincipalId) -> pb::UserQuery {
-    pb::UserQuery { principal: principal.as_bytes().to_vec().into(), name: String::new() }
+    pb::UserQuery {
+        without_keys: true,
+        principal: principal.as_bytes().to_vec().into(),
+        name: String::new(),
+    }
 }
 
 /// The same by name.
 pub(crate) fn by_name(name: &UserName) -> pb::UserQuery {
-    pb::UserQuery { principal: bytes::Bytes::new(), name: name.to_string() }
+    pb::UserQuery { without_keys: true, principal: bytes::Bytes::new(), name: name.to_string() }
 }
 
 impl Connection {

@@ -53,7 +53,7 @@ struct Fetched {
 impl Connection {
     /// The access records at a place, the nearest first, as far as anything there is shared.
     pub(crate) async fn vaults(&self, inode: InodeId) -> Result<Vec<PlaceRecord>, ClientError> {
-        let query = Query::Vaults(pb::VaultsQuery { inode: id_bytes(inode) });
+        let query = Query::Vaults(pb::VaultsQuery { without_keys: true, inode: id_bytes(inode) });
         let mut reading = self.read(vec![query]).await?;
         let Some(Answer::Vaults(answer)) = reading.answers.pop() else {
             return Err(ClientError::tampered("another answer than was asked for"));

@@ -47,7 +47,8 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
     let object = |object: &Object| Query::Object(pb::ObjectQuery { object: encode(object).into() });
     let want = Some(pb::Want { attrs: true, head: true, to_slot: 1, ..Default::default() });
     let (tags, at) = (vec![tag.clone()], 0);
-    let user = pb::UserQuery { principal: known.owner.clone(), name: String::new() };
+    let user =
+        pb::UserQuery { without_keys: true, principal: known.owner.clone(), name: String::new() };
     let walk = Query::Walk(pb::WalkQuery { directory: directory.clone(), tags, want, at });
     let content = pb::ContentQuery { inode: file.clone(), version: 1, from_slot: 0, to_slot: 1 };
     let holdings = pb::HoldingsQuery { directory: directory.clone(), tag, before: None, limit: 0 };
@@ -82,7 +83,11 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
             For::Readers,
             vec![Query::EarlierKeys(pb::EarlierKeysQuery { inode: file.clone(), before: 2 })],
         ),
-        ("vaults", For::Readers, vec![Query::Vaults(pb::VaultsQuery { inode: file })]),
+        (
+            "vaults",
+            For::Readers,
+            vec![Query::Vaults(pb::VaultsQuery { without_keys: true, inode: file })],
+        ),
         // Tested below: it is answered, with as much as the caller may know.
         ("shared", For::All, vec![Query::Shared(pb::SharedQuery::default())]),
         // Who knows the hash has seen a change that was signed under it.

@@ -63,6 +63,13 @@ pub struct FoundKeys {
 }
 
 impl FoundVault {
+    /// Adds the previous root keys, which [`vaults`] and [`super::principal`] leave out.
+    pub fn load_former_keys(&mut self, tables: &impl Tables) -> Result<(), TableError> {
+        let epoch = shared_vault(tables, &self.vault)?.map_or(0, |state| state.epoch);
+        self.former_keys = former_keys(tables, &self.vault, epoch)?;
+        Ok(())
+    }
+
     /// What it takes somebody to open it.
     pub fn keys_of(&self, tables: &impl Tables, who: PrincipalId) -> Result<FoundKeys, TableError> {
         let members: Vec<Member> = parse(Table::AccessRecords, &self.record.payload)?;
@@ -150,7 +157,7 @@ pub fn vaults(
         if is_restricted && super::readable(tables, principal, vault).is_err() {
             break;
         }
-        vaults.extend(vault_at(tables, vault)?);
+        vaults.extend(vault_with_keys(tables, vault, 0)?);
         is_restricted |= shared_vault(tables, vault)?.is_some_and(|state| state.restricted);
     }
     Ok(vaults)

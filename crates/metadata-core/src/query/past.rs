@@ -193,7 +193,7 @@ pub fn walk_at(
             match readable(tables, principal, &directory) {
                 Ok(reader) => had_access(reader, at)?,
                 Err(QueryError::Denied) => {
-                    steps.push(held.entry(tables, key)?);
+                    steps.push(FoundEntry { vault: None, ..held.entry(tables, key)? });
                     break;
                 }
                 Err(error) => return Err(error),

@@ -2,15 +2,19 @@
 
 use std::collections::BTreeSet;
 
+use coffer_model::access::Member;
 use coffer_model::id::{InodeId, PrincipalId};
 
 use super::past::kept_state;
 use super::trash::{last_name, while_live};
 use super::{FoundEntry, QueryError, Want, is_denied, readable};
-use crate::access::{owner, owns, vaults_listing};
+use crate::access::{members_of, owner, owns, shared_vault, vaults_listing};
 use crate::apply::Stop;
 use crate::apply::tree::any_place;
 use crate::tables::Tables;
+
+/// Administrators of one enclosing list whose shares are searched.
+const ADMINS_MAX: usize = 16;
 
 /// The current path to an inode, or its last one if it was removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -64,17 +68,26 @@ pub fn path(
     Ok(FoundPath { root, steps, is_linked, is_live })
 }
 
-/// The shared vaults inside a directory, which may itself be in the trash, outermost first: those that the caller can read, and
-/// on whose lists the caller or the home's owner is.
+/// The shared vaults inside a directory, which may itself be in the trash, outermost first: those that the caller can read. They
+/// are found by their members: a user is on every list in their home, but a group is not on those in its restricted folders.
 pub fn vaults_below(
     tables: &impl Tables,
     principal: PrincipalId,
     directory: &InodeId,
 ) -> Result<Vec<InodeId>, QueryError> {
     readable(tables, principal, directory)?;
-    let home = any_place(tables, directory)?.home;
+    let place = any_place(tables, directory)?;
+    let mut listed: BTreeSet<PrincipalId> = owner(tables, &place.home)?.into_iter().collect();
+    if shared_vault(tables, &place.home)?.is_some() {
+        listed.insert(principal);
+        for vault in &place.vaults {
+            let Some(state) = shared_vault(tables, vault)? else { continue };
+            let admins = members_of(tables, &state)?.into_iter().filter(Member::is_permanent_admin);
+            listed.extend(admins.take(ADMINS_MAX).map(|admin| admin.principal));
+        }
+    }
     let mut below = BTreeSet::new();
-    for listed in owner(tables, &home)?.into_iter().chain([principal]).collect::<BTreeSet<_>>() {
+    for listed in listed {
         for vault in vaults_listing(tables, &listed)? {
             let place = match any_place(tables, &vault) {
                 Ok(place) => place,
