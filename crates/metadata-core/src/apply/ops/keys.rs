@@ -11,7 +11,7 @@ use super::{Step, check_entry, invalid};
 use crate::access::{generation_at, home_as_registered, is_stale};
 use crate::apply::Stop;
 use crate::apply::tree::Place;
-use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, KeptKey, former_key_key};
+use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, KeptKey, former_key_key, load};
 use crate::tables::{Table, Tables};
 
 /// What becomes of the key of something that gets another name.
@@ -77,6 +77,9 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let is_one_vault = was_in.vault() == place.vault();
         self.check_sealed_for(new, place)?;
+        if is_one_vault && self.context.core_version >= CORE_VERSION_REVOKE {
+            self.inherit_adoption(&old.inode, was_in)?;
+        }
         match key {
             NewKey::Same if !is_one_vault => Err(Rejection::AccessChanged.into()),
             // Whose key it is does not matter where only the owner writes.
@@ -102,6 +105,20 @@ impl<T: Tables> Step<'_, '_, T> {
                 self.keep_key(&old.inode, old, new, former)
             }
         }
+    }
+
+    /// A file that came into a vault inside a directory keeps its earlier history hidden when it leaves that directory.
+    fn inherit_adoption(&mut self, inode: &InodeId, was_in: &Place) -> Result<(), Stop> {
+        let above =
+            was_in.levels.iter().map(|level| &level.inode).take_while(|it| *it != was_in.vault());
+        let mut latest: Option<u64> = None;
+        for inode in above.chain([inode]) {
+            latest = latest.max(load(self.tables, Table::Adopted, inode.as_bytes())?);
+        }
+        if let Some(latest) = latest {
+            self.tables.put(Table::Adopted, inode.as_bytes(), encode(&latest));
+        }
+        Ok(())
     }
 
     /// Whether somebody who has lost access may know the key behind a name: any key on the way from the vault gives it away.

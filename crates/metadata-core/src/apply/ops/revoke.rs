@@ -1,7 +1,7 @@
 //! Revoking a member without the vault's key. Servers reject the member at once, and reject writes until the key is rotated.
 
 use coffer_model::access::{AccessLeaf, Member, MemberKey, Revocation};
-use coffer_model::encoding::decode;
+use coffer_model::encoding::{decode, encode};
 use coffer_model::id::InodeId;
 use coffer_model::object::Object;
 use coffer_model::op::{Change, Rejection, Rule};
@@ -12,7 +12,7 @@ use super::{Allowance, Step, expect, invalid};
 use crate::access::{group, owns, record, shared_vault};
 use crate::apply::Stop;
 use crate::apply::tree::live_place;
-use crate::state::{ListedGroup, parse};
+use crate::state::{AccessRow, ListedGroup, access_key, load, parse};
 use crate::tables::{Table, Tables};
 
 impl<T: Tables> Step<'_, '_, T> {
@@ -47,8 +47,13 @@ impl<T: Tables> Step<'_, '_, T> {
             Revocation::Revokes(_) => self.allowance = Allowance::Unbounded,
             Revocation::Reinstates(who) => {
                 let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
-                let mut keys = members.iter().zip(&keys);
-                if !keys.any(|(member, key)| member.principal == who && !key.sealed.is_empty()) {
+                let holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
+                // Only the highest role that still has the key comes back.
+                let highest = holders.clone().map(|(member, _)| member.role).max();
+                if !holders
+                    .into_iter()
+                    .any(|(member, _)| member.principal == who && Some(member.role) == highest)
+                {
                     return Err(invalid(Rule::SealedKeyLength));
                 }
             }
@@ -61,6 +66,17 @@ impl<T: Tables> Step<'_, '_, T> {
         let lists =
             Lists { members, groups, keys: row.second_payload, next_until: Some(LogTime::ZERO) };
         let previous = self.former(inode, &place)?;
-        self.put_access(vault, previous, &place, lists, (state.since, state.inherits_since))
+        // A member who is reinstated sees the same history as before.
+        let mut rows = Vec::new();
+        for Member { principal, until, .. } in lists.members.iter().filter(|_| !is_home) {
+            let key = access_key(principal, inode);
+            let row: Option<AccessRow> = load(self.tables, Table::Access, &key)?;
+            rows.extend(row.map(|row| (key, AccessRow { until: *until, ..row })));
+        }
+        self.put_access(vault, previous, &place, lists, (state.since, state.inherits_since))?;
+        for (key, row) in rows {
+            self.tables.put(Table::Access, &key, encode(&row));
+        }
+        Ok(())
     }
 }

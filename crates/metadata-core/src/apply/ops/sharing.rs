@@ -170,7 +170,8 @@ impl<T: Tables> Step<'_, '_, T> {
         // The group that owns the home sees everything, but its members do not.
         let (mut visible, owner) = (Vec::new(), owner(self.tables, &place.home)?);
         for Member { principal, .. } in members.iter().filter(|_| self.keeps_visible_history()) {
-            let joins = before.binary_search_by_key(principal, |old| old.principal).is_err();
+            let listed = before.binary_search_by_key(principal, |old| old.principal);
+            let joins = !listed.is_ok_and(|at| before[at].is_active(self.context.time));
             if (joins || *principal == self.context.header.principal)
                 && Some(*principal) != owner
                 && let Some(reader) = reader(self.tables, *principal, place, self.context.time)?
@@ -526,7 +527,8 @@ impl<T: Tables> Step<'_, '_, T> {
             self.tables.delete(Table::Access, &key);
         }
         // Membership of a group is looked up without its expiry, so a revoked member has no row.
-        let drops_revoked = self.context.core_version >= CORE_VERSION_REVOKE;
+        let drops_revoked = self.context.core_version >= CORE_VERSION_REVOKE
+            && inode_state(self.tables, vault)?.is_some_and(|state| state.home == *vault);
         let listed = members.iter().filter(|member| !(drops_revoked && member.is_revoked()));
         for Member { principal, role, until, .. } in listed {
             let before = gone.get(principal);
