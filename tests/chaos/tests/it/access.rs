@@ -81,7 +81,13 @@ async fn share(
     until: Option<SystemTime>,
 ) -> Result<Vec<pb::AccessGrant>, Status> {
     let (path, user) = (path.to_owned(), user.to_owned());
-    let share = pb::ShareRequest { path, user, role: role.into(), until: until.map(Into::into) };
+    let share = pb::ShareRequest {
+        keep: false,
+        path,
+        user,
+        role: role.into(),
+        until: until.map(Into::into),
+    };
     let mut client = PermissionsServiceClient::new(channel.clone());
     Ok(client.share(with_token(token, share)).await?.into_inner().access)
 }
