@@ -772,7 +772,7 @@ impl FilesService for Files {
         };
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
         let restored = session.restore_if(&path, which, &to, message.if_etag.as_deref()).await;
-        let file = Some(file(&to, restored.map_err(refused)?));
+        let file = Some(file(&to, restored.map_err(refused)?.stat));
         Ok(Response::new(pb::RestoreResponse { file, ..Default::default() }))
     }
 

@@ -156,6 +156,32 @@ fn no_io_and_no_clock_where_only_functions_belong() {
     }
 }
 
+/// The rest of the engine sees only verified types.
+#[test]
+fn only_the_verify_module_reads_answers_of_the_directory() {
+    let (client, mut found) = (root().join("crates/client/src"), Vec::new());
+    sources(&client, &mut found);
+    for path in found {
+        let inside = path.strip_prefix(&client).unwrap().to_str().unwrap();
+        if ["verify", "transport", "test"].iter().any(|exempt| inside.starts_with(exempt)) {
+            continue;
+        }
+        let text = std::fs::read_to_string(&path).unwrap();
+        for wire in [
+            "answer::Answer",
+            "query::Query",
+            "pb::ReadRequest",
+            "pb::ListRequest",
+            "pb::ListVersionsRequest",
+            "pb::Entry",
+            "pb::Vault",
+            "pb::ProvenLeaf",
+        ] {
+            assert!(!text.contains(wire), "{inside} uses {wire}");
+        }
+    }
+}
+
 /// Plaintext is nowhere in a server but in the files API.
 #[test]
 fn only_the_files_api_of_the_gateway_uses_the_engine() {

@@ -25,7 +25,7 @@ use coffer_model::encoding::decode;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::name::UserName;
-use coffer_model::object::{Custody, Object, Role, SessionLeaf, UserLeaf, VaultLeaf, VaultMember};
+use coffer_model::object::{Custody, Role, SessionLeaf, UserLeaf, VaultLeaf, VaultMember};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::session::{Certificate, SESSION_MS_MAX, Scope, SignedCertificate};
 use coffer_model::signing::{PublicKey, Signer};
@@ -38,7 +38,6 @@ use crate::clock::LogClock;
 use crate::contact::{Endpoint, Pinned, StateDir};
 use crate::error::ClientError;
 use crate::node::{FIRST_KEY, Keys, seal_attributes};
-use crate::read::object_query;
 use crate::session::Session;
 use crate::state::SessionState;
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
@@ -592,20 +591,9 @@ impl Engine {
         let SessionSecrets { key, hpke, pins, former } = secrets;
         let credentials =
             Credentials::new(self.pinned.cluster, certificate.certificate.hash(), key);
-        let request = pb::ReadRequest {
-            queries: vec![pb::Query { query: Some(object_query(&Object::Vault(home))) }],
-            min_revision: 0,
-        };
-        let answer = self.transport.read(&credentials, request).await;
-        let mut answer = answer.map_err(|status| ClientError::of_status(&status))?;
         identities.push(identity);
         let verifier = Verifier::new(self.pinned.cluster, principal, identities);
-        let proven = verifier.prove(&answer.proofs.unwrap_or_default())?;
-        let leaf = match answer.answers.pop().and_then(|answer| answer.answer) {
-            Some(pb::answer::Answer::Object(pb::ObjectAnswer { leaf: Some(leaf) })) => leaf,
-            _ => return Err(ClientError::tampered("the home's access list is not there")),
-        };
-        let vault = verifier.own_vault(&proven, &leaf, home, principal)?;
+        let vault = verifier.fetch_own_vault(&*self.transport, &credentials, home).await?;
         Ok(SessionState {
             pinned: self.pinned.clone(),
             principal,

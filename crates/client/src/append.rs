@@ -23,7 +23,7 @@ use crate::change::SLOT_CHANGE_BYTES;
 use crate::content::Content;
 use crate::edit::{Made, Plan, too_many_slots};
 use crate::error::ClientError;
-use crate::names::looks_again;
+
 use crate::options::WriteOptions;
 use crate::progress::{Report, Tally};
 use crate::promise::{Promise, due};
@@ -102,8 +102,10 @@ impl Session {
         }
         let (what, tally) = (path.to_string(), Tally::default());
         let mut attempts = self.attempts(path.to_string());
+        // What was stored of a stream, with the version that it builds on. It cannot be encrypted again.
+        let mut stored: Option<(String, WriteId, Made)> = None;
         loop {
-            let (found, content) = self.content(path, None).await?;
+            let (found, content) = self.content_to_change(path).await?;
             let current = content.number;
             if options.if_version.is_some_and(|version| version != current) {
                 return Err(ClientError::Conflict { what });
@@ -111,8 +113,15 @@ impl Session {
             let (read, at) = (ahead.len() as u64, offset.unwrap_or(content.length));
             let ahead_now = std::mem::take(&mut ahead);
             let incoming = Incoming { source: source.clone(), ahead: ahead_now, read, at };
-            let write = write_id();
-            let made = self.lay(&content, incoming, write, &tally).await?;
+            let (write, made) = match stored.take() {
+                Some((etag, write, made)) if etag == found.etag() => (write, made),
+                Some(_) => return Err(ClientError::Conflict { what }),
+                None => {
+                    let write = write_id();
+                    (write, self.lay(&content, incoming, write, &tally).await?)
+                }
+            };
+            stored = (!source.is_repeatable()).then(|| (found.etag(), write, made.clone()));
             let (length, mtime_ns) = (made.length, options.mtime_ns.unwrap_or_else(now_ns));
             match self.commit(&found, &content, made, write, mtime_ns).await? {
                 Ok(()) => {
@@ -120,18 +129,10 @@ impl Session {
                     let (version, transfer) = (current + 1, tally.transfer());
                     return Ok(Report { version, length, etag: None, transfer });
                 }
-                Err(rejection)
-                    if (looks_again(&rejection)
-                        || matches!(
-                            rejection,
-                            Rejection::ReceiptsExpired | Rejection::NotFound
-                        ))
-                        && source.is_repeatable()
-                        && options.if_version.is_none() =>
-                {
-                    self.look_again(&mut attempts, &rejection, path).await?;
+                Err(rejection @ Rejection::ReceiptsExpired) if stored.is_some() => {
+                    return Err(ClientError::rejected(rejection, &what));
                 }
-                Err(rejection) => return Err(ClientError::rejected(rejection, &what)),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
     }

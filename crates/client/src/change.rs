@@ -25,9 +25,9 @@ use crate::batch::{Batcher, Limits, Pending, Weight};
 use crate::clock::{self, LogClock};
 use crate::connection::Connection;
 use crate::error::{ClientError, bundle_rejection};
-use crate::records::PlaceRecord;
+
 use crate::transport::{Credentials, Transport};
-use crate::vault::Vault;
+use crate::verify::Vault;
 
 /// Bundles with their payloads stay below this; the limit of a submission is four times as much.
 const BUNDLE_BYTES_MAX: usize = 1 << 20;
@@ -59,6 +59,11 @@ impl PlannedOp {
     /// An op on what lies in a vault.
     pub(crate) fn within(vault: &Vault, op: Op, blobs: Vec<Vec<u8>>) -> Self {
         Self { vaults: vault.cited(), ..Self::new(op, blobs) }
+    }
+
+    /// An op that cites exactly these access records. It is sent in a bundle with no others.
+    pub(crate) fn citing(vaults: Vec<LeafHash>, op: Op, blobs: Vec<Vec<u8>>) -> Self {
+        Self { vaults, ..Self::new(op, blobs) }.named(Some(request_id()))
     }
 
     /// The same op on what lies in another vault as well.
@@ -154,16 +159,6 @@ impl PendingOp {
     }
 }
 
-/// The outcomes of a few ops on their way.
-pub(crate) struct PendingOps(Pending<Vec<OpOutcome>>);
-
-impl PendingOps {
-    /// Waits for them.
-    pub(crate) async fn outcomes(self) -> Result<Vec<OpOutcome>, ClientError> {
-        self.0.answer().await
-    }
-}
-
 impl Changes {
     /// Ops of the session of `connection`.
     pub(crate) fn start(connection: Arc<Connection>) -> Self {
@@ -184,15 +179,6 @@ impl Changes {
     pub(crate) async fn hand_in(&self, op: PlannedOp) -> Result<PendingOp, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: op.bytes() };
         Ok(PendingOp(self.batcher.hand_in(weight, vec![op]).await?))
-    }
-
-    /// Hands in a few ops that go in one bundle, one after the other.
-    pub(crate) async fn hand_in_together(
-        &self,
-        ops: Vec<PlannedOp>,
-    ) -> Result<PendingOps, ClientError> {
-        let bytes = ops.iter().map(PlannedOp::bytes).sum();
-        Ok(PendingOps(self.batcher.hand_in(Weight { group: Bytes::new(), bytes }, ops).await?))
     }
 
     /// Applies one op.
@@ -242,6 +228,16 @@ async fn submit_all(
                 let made = heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
                 for (inode, version) in made.filter_map(|(head, _)| head) {
                     connection.seen.note_head(inode, version, revision);
+                }
+                for (planned, _) in ops.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok())
+                {
+                    if let Op::Share { vault, .. } | Op::Rekey { vault } | Op::Revoke { vault } =
+                        &planned.op
+                    {
+                        let epoch = (vault.leaf.epoch, matches!(planned.op, Op::Revoke { .. }));
+                        // A concurrent read may have seen a later one already.
+                        connection.seen.check_epoch(vault.key, epoch, revision).ok();
+                    }
                 }
                 let mut outcomes = outcomes.into_iter();
                 answers.extend(
@@ -322,18 +318,17 @@ async fn by_present_lists(
     let lists = match present.get(&place) {
         Some(lists) => lists.clone(),
         None => {
-            let mut vaults = connection.vaults(place).await;
+            let mut vaults = connection.records_to_cite(place).await;
             // The file is not there yet, but the vault that it is for is.
             if let (Err(ClientError::NotFound { .. }), Some(known)) =
                 (&vaults, op.vaults.iter().find_map(record))
             {
-                vaults = connection.vaults(known.vault).await;
+                vaults = connection.records_to_cite(known.vault).await;
             }
-            let vaults = match vaults {
+            match vaults {
                 Err(ClientError::NotFound { .. }) => Vec::new(),
                 vaults => vaults?,
-            };
-            vaults.iter().flat_map(PlaceRecord::cited).collect()
+            }
         }
     };
     present.insert(place, lists.clone());

@@ -13,11 +13,11 @@ use tokio::task::JoinSet;
 use crate::content::{Content, FileReader};
 use crate::error::ClientError;
 use crate::get_tree::{PAGE, WAITING_MAX};
-use crate::listing::Listing;
 use crate::node::{Directory, Found};
 use crate::progress::{Progress, TreeReport};
 use crate::resolve::all_of_a_small_file;
 use crate::session::Session;
+use crate::verify::Listing;
 
 /// Files that are read at a time; the bytes of their chunks are bounded by the session's budget.
 const FILES_IN_FLIGHT: usize = 32;

@@ -26,7 +26,7 @@ use crate::batch::{Batcher, Limits, Weight};
 use crate::connection::Connection;
 use crate::error::{ClientError, is_ticket_expired, is_ticket_refused};
 use crate::rate_limit::RateLimit;
-use crate::read::id_bytes;
+use crate::verify::id_bytes;
 
 /// Bytes of chunks on their way up, from being read to being stored.
 const UPLOAD_BYTES_MAX: usize = 16 << 20;

@@ -16,6 +16,8 @@ use crate::error::ClientError;
 const QUEUES: usize = 64;
 /// How long an operation goes on losing before it gives up.
 const RETRY_FOR: Duration = Duration::from_secs(60);
+/// How often an operation retries because its file is gone. The name may have another file by now, or the file may be purged.
+const MISSING_MAX: u32 = 12;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(250), attempts: 1000 };
 
@@ -38,7 +40,7 @@ impl ConflictQueues {
         let at = self.hasher.hash_one(&what) % QUEUES as u64;
         let queue = &self.queues[usize::try_from(at).unwrap_or_default()];
         let (queue, jitter) = (Arc::clone(queue), Jitter::random());
-        ConflictRetry { what, queue, turn: None, deadline: None, lost: 0, jitter }
+        ConflictRetry { what, queue, turn: None, deadline: None, lost: 0, missing: 0, jitter }
     }
 }
 
@@ -50,10 +52,17 @@ pub(crate) struct ConflictRetry {
     /// Counted from the first loss: what came before may have been a long upload.
     deadline: Option<Instant>,
     lost: u32,
+    missing: u32,
     jitter: Jitter,
 }
 
 impl ConflictRetry {
+    /// Counts an attempt that did not find its file; returns whether another is allowed.
+    pub(crate) const fn allows_missing(&mut self) -> bool {
+        self.missing += 1;
+        self.missing <= MISSING_MAX
+    }
+
     /// Waits until another attempt is worth it; fails when there were enough.
     pub(crate) async fn next_attempt(&mut self) -> Result<(), ClientError> {
         let conflict = || ClientError::Conflict { what: self.what.clone() };

@@ -13,9 +13,10 @@ use coffer_model::position::Position;
 use crate::clock::LogClock;
 use crate::contact;
 use crate::error::ClientError;
+use crate::people::People;
 use crate::seen::Seen;
 use crate::transport::{Credentials, Transport};
-use crate::vault::Vault;
+use crate::verify::Vault;
 use crate::verify::Verifier;
 
 /// A session's connection to its cluster.
@@ -32,6 +33,7 @@ pub(crate) struct Connection {
     pub(crate) clock: LogClock,
     pub(crate) seen: Seen,
     pub(crate) verifier: Verifier,
+    pub(crate) people: People,
     /// Held by whoever asks for identities.
     pub(crate) proving: tokio::sync::Mutex<()>,
     /// The homes of the groups that the user is in: their keys open what is shared with a group.

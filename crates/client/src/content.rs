@@ -13,9 +13,6 @@ use coffer_model::id::InodeId;
 use coffer_model::manifest::{self, SlotChunk};
 use coffer_model::object::{HeadLeaf, Kind};
 use coffer_proto::SLOTS_PER_QUERY;
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
-use coffer_proto::v1::query::Query;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use tokio::sync::{Mutex, OwnedSemaphorePermit};
 
@@ -23,13 +20,12 @@ use crate::chunks::Fetched;
 use crate::error::ClientError;
 use crate::manifest::{bad_page, by_hash};
 use crate::node::{FileKeys, Found, open_version_info};
-use crate::read::id_bytes;
 use crate::resolve::SMALL_FILE_SLOTS;
 use crate::session::Session;
 use crate::sources::{FileSources, PeerId};
 use crate::upload::class_bytes;
-use crate::vault::Vault;
 use crate::verify::Checked;
+use crate::verify::Vault;
 
 /// Slots of one file under way at a time; their bytes are bounded by the session's budget.
 pub(crate) const SLOTS_AHEAD: usize = 64;
@@ -185,26 +181,6 @@ impl Range {
 }
 
 impl Session {
-    /// Asks for the manifest pages of a range of slots.
-    pub(crate) async fn pages(
-        &self,
-        content: &Content,
-        from: u64,
-        to: u64,
-    ) -> Result<pb::ContentAnswer, ClientError> {
-        let query = pb::ContentQuery {
-            inode: id_bytes(content.inode),
-            version: content.head.version,
-            from_slot: from,
-            to_slot: to,
-        };
-        let mut reading = self.questions().ask(Query::Content(query)).await?;
-        match reading.answers.pop() {
-            Some(Answer::Content(answer)) => Ok(answer),
-            _ => Err(ClientError::tampered("another answer than was asked for")),
-        }
-    }
-
     /// A version of a file by its number.
     pub(crate) async fn version_of(
         &self,
@@ -216,25 +192,10 @@ impl Session {
         if key.is_none() {
             return Err(ClientError::IsADirectory { what: path.to_owned() });
         }
-        let inode = found.inode();
-        let query = pb::ContentQuery {
-            inode: id_bytes(inode),
-            version,
-            from_slot: 0,
-            to_slot: SMALL_FILE_SLOTS,
-        };
-        let mut reading = self.questions().ask(Query::Content(query)).await?;
-        let Some(Answer::Content(answer)) = reading.answers.pop() else {
-            return Err(ClientError::tampered("another answer than was asked for"));
-        };
-        let leaf = answer
-            .head
+        let head = self.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
+        let (head, answer) = head
+            .filter(|_| version > 0)
             .ok_or_else(|| ClientError::not_found(format!("version {version} of {path}")))?;
-        let vault = &found.vault;
-        let head = self.connection().verifier.head(&reading.proven, &leaf, inode, vault)?;
-        if head.leaf.version != version {
-            return Err(ClientError::tampered("another version than was asked for"));
-        }
         let mut content = Content::open(self, found, &head, path)?;
         let to = SMALL_FILE_SLOTS.min(content.head.slots);
         content.first = Some(Range::read(&content.head, 0, to, &answer.pages, answer.ticket)?);

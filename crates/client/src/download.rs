@@ -104,6 +104,18 @@ pub(crate) async fn get_file(
 }
 
 impl Session {
+    /// The current version of a file that is about to be changed.
+    pub(crate) async fn content_to_change(
+        &self,
+        path: &RemotePath,
+    ) -> Result<(Found, Content), ClientError> {
+        let found = self.locate_to_change(path, all_of_a_small_file()).await?.live(path)?;
+        let what = path.to_string();
+        is_a_file(&found, &what)?;
+        let content = Content::current(self, &found, &what)?;
+        Ok((found, content))
+    }
+
     /// Writes a version into a directory under `name`.
     pub(crate) async fn fetch_to(
         &self,

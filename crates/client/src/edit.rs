@@ -23,9 +23,8 @@ use crate::change::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::content::{Content, FileReader};
 use crate::error::ClientError;
 use crate::history::Which;
-use crate::listing::Listing;
 use crate::manifest::Manifest;
-use crate::names::{check_etag, looks_again};
+use crate::names::check_etag;
 use crate::node::{Found, Keys, open_attributes, seal_attributes, seal_version_info};
 use crate::options::{Guards, PutOptions, WriteOptions};
 use crate::progress::{Progress, Report, Silent, Tally};
@@ -33,8 +32,9 @@ use crate::resolve::{Place, all_of_a_small_file, attrs_and_head};
 use crate::session::Session;
 use crate::source::Source;
 use crate::upload::{Seal, earliest, listed};
-use crate::vault::Vault;
 use crate::verify::Checked;
+use crate::verify::Listing;
+use crate::verify::Vault;
 
 /// Slots that are read, sealed and stored at a time.
 const SLOTS_IN_FLIGHT: usize = 64;
@@ -255,14 +255,11 @@ pub(crate) async fn set_mtime(
     }
     let mut attempts = session.attempts(path.to_string());
     loop {
-        let (found, content) = session.content(path, None).await?;
+        let (found, content) = session.content_to_change(path).await?;
         let made = Made::same_as(&content);
         match session.commit(&found, &content, made, write_id(), mtime_ns).await? {
             Ok(()) => return session.save_marks_if_due().await,
-            Err(rejection) if looks_again(&rejection) || rejection == Rejection::NotFound => {
-                session.look_again(&mut attempts, &rejection, path).await?
-            }
-            Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
         }
     }
 }
@@ -278,7 +275,7 @@ impl Session {
         let tally = Tally::default();
         let mut attempts = self.attempts(path.to_string());
         loop {
-            let (found, content) = self.content(path, None).await?;
+            let (found, content) = self.content_to_change(path).await?;
             let current = found.version();
             if options.if_version.is_some_and(|version| version != current) {
                 return Err(ClientError::Conflict { what });
@@ -298,16 +295,7 @@ impl Session {
                     return Err(ClientError::Conflict { what });
                 }
                 // Somebody was faster, or this was too slow: start from what is there now.
-                Err(rejection)
-                    if looks_again(&rejection)
-                        || matches!(
-                            rejection,
-                            Rejection::ReceiptsExpired | Rejection::NotFound
-                        ) =>
-                {
-                    self.look_again(&mut attempts, &rejection, path).await?;
-                }
-                Err(rejection) => return Err(ClientError::rejected(rejection, &what)),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
     }
@@ -489,30 +477,26 @@ impl Session {
     ) -> Result<(), ClientError> {
         let mut attempts = self.attempts(path.to_string());
         loop {
-            let op = match self.place(path, attrs_and_head()).await? {
+            let op = match self.place_to_change(path, attrs_and_head()).await? {
                 Place::Top | Place::Way(_) => {
                     return Err(ClientError::Denied { what: "`/` belongs to nobody".to_owned() });
                 }
                 Place::Home(root) => {
-                    let attrs = self.root_attrs(&root).await?;
+                    let attrs = self.attrs_of(root.inode, &root.vault).await?;
                     let key = Keys::Directory(&root);
                     self.attrs_op(&root.vault, root.inode, key, &attrs, &change)?
                 }
                 Place::Name(located) => {
                     let found = located.live(path)?;
-                    let attrs = found.attrs.as_ref();
+                    let (key, attrs) = (found.secret.keys()?, found.attrs.as_ref());
                     let attrs = attrs
                         .ok_or_else(|| ClientError::tampered("an inode without attributes"))?;
-                    let key = found.secret.keys()?;
                     self.attrs_op(&found.vault, found.inode(), key, attrs, &change)?
                 }
             };
             match self.changes()?.apply(op).await? {
                 Ok(_) => return self.save_marks_if_due().await,
-                Err(rejection) if looks_again(&rejection) || rejection == Rejection::NotFound => {
-                    self.look_again(&mut attempts, &rejection, path).await?
-                }
-                Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
     }
@@ -595,6 +579,7 @@ pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {
 }
 
 /// A version that is ready to be committed.
+#[derive(Clone)]
 pub(crate) struct Made {
     pub(crate) length: u64,
     pub(crate) inline: Option<Vec<u8>>,

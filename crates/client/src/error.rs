@@ -322,6 +322,12 @@ fn shown(path: &Path) -> String {
 }
 
 impl ClientError {
+    /// A share whose key is not yet encrypted to the share that it was moved into.
+    pub(crate) fn moved_share() -> Self {
+        let what = "this share was moved and needs a new key; ask its owner to run `coffer rotate-keys` on it";
+        Self::Denied { what: what.to_owned() }
+    }
+
     pub(crate) fn tampered(what: impl Into<String>) -> Self {
         Self::Tampered { what: what.into() }
     }

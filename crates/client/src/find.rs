@@ -13,10 +13,10 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 
 use crate::error::ClientError;
-use crate::listing::{Listing, Position};
 use crate::names::{Page, list};
 use crate::resolve::{Place, attrs_and_head};
 use crate::session::{EntryInfo, Session};
+use crate::verify::{Listing, Position};
 
 /// What the token of a search begins with; one of another listing is no token.
 const FIND_TOKEN: u8 = 5;

@@ -18,7 +18,6 @@ use tokio::task::JoinSet;
 
 use crate::content::Content;
 use crate::error::ClientError;
-use crate::listing::Listing;
 use crate::local::{LocalDir, MODE_MASK, files_in_flight};
 use crate::node::{Directory, Found, open_attributes};
 use crate::options::GetOptions;
@@ -27,6 +26,7 @@ use crate::published::count_fetched;
 use crate::resolve::{Place, all_of_a_small_file};
 use crate::session::Session;
 use crate::upload::blocking;
+use crate::verify::Listing;
 
 /// Files under way at a time; the bytes of their chunks are bounded by the session's budget. Each holds
 /// an open file.

@@ -4,7 +4,7 @@ use coffer_crypto::content::{Attrs, Mode, Xattrs};
 use coffer_crypto::keys::{DirectorySecret, ObjectKey};
 use coffer_crypto::padding::Padding;
 use coffer_crypto::random::{inode_id, principal_id};
-use coffer_model::access::Member;
+use coffer_model::access::{Member, Revocation};
 use coffer_model::hash::payload_hash;
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{GroupLeaf, Role};
@@ -14,8 +14,10 @@ use crate::account::{HOME_MODE, now_ns};
 use crate::change::PlannedOp;
 use crate::error::ClientError;
 use crate::node::{FIRST_KEY, Keys, seal_attributes};
+use crate::resolve::nothing;
+use crate::rotate::deferred;
 use crate::session::Session;
-use crate::sharing::{AccessChange, Terms, change_list};
+use crate::sharing::{AccessChange, Draft, SharedItem, StoredPath};
 
 /// Somebody who is in a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,10 +70,19 @@ pub(crate) async fn create_group(
         role: Role::Admin,
         until: None,
     };
-    let terms =
-        Terms { members: vec![member], restricted: false, path: RemotePath::of_home(name.clone()) };
-    let sealed = session.sealed_for(home, &terms.members, (FIRST_KEY, key), None).await?;
-    let (vault, mut blobs) = session.record_of((home, home, group), &terms, key, sealed, None);
+    let (path, members) = (RemotePath::of_home(name.clone()), &[member]);
+    let draft = Draft {
+        vault: home,
+        home,
+        owner: group,
+        key: (FIRST_KEY, key),
+        rotates: false,
+        members,
+        restricted: false,
+        enclosing: None,
+        path: StoredPath::New(&path),
+    };
+    let (vault, mut blobs) = session.encrypt_record(draft).await?;
     let attrs =
         Attrs { mode: Mode::from_bits(HOME_MODE), mtime_ns: now_ns(), xattrs: Xattrs::default() };
     let cluster = session.connection().cluster;
@@ -101,11 +112,13 @@ pub(crate) async fn change_group(
     session: &Session,
     name: &UserName,
     change: &GroupChange,
-) -> Result<(), ClientError> {
+) -> Result<Vec<SharedItem>, ClientError> {
     // Only a group has a list of members.
     let group = members_of(session, name).await?;
-    if !group.iter().any(|member| member.is_admin && member.user == *session.name()) {
-        let what = format!("only administrators of {name} say who is in it");
+    let own = group.iter().find(|member| member.user == *session.name());
+    let leaves = *change == GroupChange::Remove { user: session.name().clone() };
+    if !own.is_some_and(|own| own.is_admin || leaves) {
+        let what = format!("only the admins of {name} can change its members");
         return Err(ClientError::Denied { what });
     }
     let (GroupChange::Add { user, .. } | GroupChange::Remove { user }) = change;
@@ -127,7 +140,33 @@ pub(crate) async fn change_group(
         }
         GroupChange::Remove { user } => AccessChange::Take { user: user.clone() },
     };
-    change_list(session, &RemotePath::of_home(name.clone()), &change).await
+    let home = RemotePath::of_home(name.clone());
+    let mut is_done = false;
+    if leaves {
+        // A key that the leaver generated would be known to the leaver.
+        let inode = session.meet(name).await?.home;
+        match session.revoke((inode, inode), Revocation::Revokes(session.principal()), &home).await
+        {
+            // A cluster that is not upgraded yet knows only the admin's way.
+            Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
+            left => is_done = left.map(|_| true)?,
+        }
+    }
+    if !is_done {
+        Box::pin(session.change_list(&home, &change)).await?;
+    }
+    if !matches!(change, AccessChange::Take { .. }) {
+        return Ok(Vec::new());
+    }
+    for root in session.own_shares().await?.roots.iter() {
+        if root.group.as_ref() == Some(name) && !root.vault.is_in_force() {
+            deferred(session.place_rotated(&session.current_path(root).await?, nothing()).await)?;
+        }
+    }
+    let mut remaining =
+        if leaves { session.shared().await? } else { session.shared_with(user).await? };
+    remaining.retain(|item| home.contains(&item.path));
+    Ok(remaining)
 }
 
 pub(crate) async fn members_of(
@@ -140,12 +179,13 @@ pub(crate) async fn members_of(
         other => other,
     })?;
     let record = met.group.ok_or_else(missing)?;
-    let people = session.members(&record.members).await?;
+    let people = session.connection().members(&record.members).await?;
     people.iter().try_for_each(|who| session.people().meet(who))?;
     let mut members: Vec<GroupMember> = record
         .members
         .iter()
         .zip(people)
+        .filter(|(member, _)| !member.is_revoked())
         .map(|(member, who)| GroupMember {
             user: who.name,
             is_admin: member.role == Role::Admin,

@@ -8,22 +8,18 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::{FileName, RemotePath};
-use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
+use coffer_model::object::{EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::time::LogTime;
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
-use coffer_proto::v1::query::Query;
 
 use crate::error::ClientError;
 use crate::names::Page;
 use crate::node::{Directory, Found, open_version_info};
-use crate::read::id_bytes;
 use crate::resolve::{Located, Place};
 use crate::session::{Session, VersionInfo};
-use crate::verify::Proven;
+use crate::verify::{Held, Vault};
 
 /// The most times that are looked at for one path; what is older is found by its moment.
-const PERIODS_MAX: usize = 10_000;
+pub(crate) const PERIODS_MAX: usize = 10_000;
 /// Versions asked for at a time.
 const VERSIONS_PAGE: u32 = 500;
 /// What the token of a page begins with; one of another listing is no token.
@@ -73,7 +69,7 @@ pub(crate) struct Period {
     pub(crate) found: Found,
     /// The first op that counts, and the one that ended it; none while it lasts.
     from: u64,
-    to: Option<u64>,
+    pub(crate) to: Option<u64>,
     /// Log time at which it began, as the server says.
     since: LogTime,
     pub(crate) gone: Option<Gone>,
@@ -91,6 +87,13 @@ impl Period {
     }
 }
 
+/// Which periods belong to a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Path,
+    WithTrash,
+}
+
 /// A directory that a path led through, and when.
 struct Above {
     directory: Arc<Directory>,
@@ -101,110 +104,25 @@ struct Above {
     is_numbered: bool,
 }
 
-/// The time for which a name held something.
-pub(crate) struct Held {
-    pub(crate) key: EntryKey,
-    /// How it left the name.
-    ended: Option<Gone>,
-    proven: Arc<Proven>,
-    leaf: pb::Entry,
-    began: u64,
-    since: LogTime,
-    end: Option<u64>,
-}
-
 impl Session {
-    /// What a name of a directory has held, newest first, until `enough` says so.
-    pub(crate) async fn held(
-        &self,
-        directory: InodeId,
-        vault: &Arc<crate::vault::Vault>,
-        tag: coffer_model::id::NameTag,
-        mut enough: impl FnMut(&Held) -> bool,
-    ) -> Result<Vec<Held>, ClientError> {
-        let key = EntryKey { directory, tag };
-        let (mut all, mut before) = (Vec::<Held>::new(), None);
-        loop {
-            let query = Query::Holdings(pb::HoldingsQuery {
-                directory: id_bytes(directory),
-                tag: tag.as_bytes().to_vec().into(),
-                before,
-                limit: 0,
-            });
-            let mut reading = self.questions().ask(query).await?;
-            let Some(Answer::Holdings(answer)) = reading.answers.pop() else {
-                return Err(ClientError::tampered("another answer than was asked for"));
-            };
-            for held in answer.holdings {
-                let newer = all.last().map(|newer| newer.began);
-                let first = held.first.clone();
-                let held = self.read_held(key, vault, &reading.proven, held, newer)?;
-                if newer.is_some_and(|newer| newer < held.began) {
-                    return Err(ClientError::tampered("a history out of order"));
-                }
-                let done = enough(&held);
-                let began = first.as_ref().or(held.leaf.entry.as_ref());
-                before = began.map(|leaf| reading.proven.place(leaf)).transpose()?;
-                all.push(held);
-                if done || all.len() >= PERIODS_MAX {
-                    return Ok(all);
-                }
-            }
-            if !answer.more || before.is_none() {
-                return Ok(all);
-            }
-        }
-    }
-
-    fn read_held(
-        &self,
-        key: EntryKey,
-        vault: &Arc<crate::vault::Vault>,
-        proven: &Arc<Proven>,
-        held: pb::Holding,
-        newer: Option<u64>,
-    ) -> Result<Held, ClientError> {
-        let missing = || ClientError::tampered("a history without its leaves");
-        let leaf = held.entry.ok_or_else(missing)?;
-        let first = leaf.entry.as_ref().ok_or_else(missing)?;
-        let verifier = &self.connection().verifier;
-        let entry = verifier.entry(proven, first, key, vault)?;
-        let ended = match &held.ended {
-            None => None,
-            Some(ended) => {
-                let (former, next) = verifier.change_of_name(proven, ended, key, vault)?;
-                // Where one was taken over from before history was kept, its own op stands for both ends.
-                if former != Some(entry.hash) && next.hash != entry.hash {
-                    return Err(ClientError::tampered("a part of a name's history is withheld"));
-                }
-                let how = match next.leaf.state {
-                    EntryState::Deleted => How::Removed,
-                    EntryState::Moved { .. } => How::Moved,
-                    EntryState::Live => How::Replaced,
-                };
-                let at = LogTime::from_unix_ms(held.ended_ms);
-                let gone = Gone { how, at, by: next.author };
-                // Of one that was replaced at that time, only the beginning is known.
-                let is_known = next.hash != entry.hash || how != How::Replaced;
-                let end = if is_known { None } else { newer };
-                Some((gone, end.map_or_else(|| proven.sequence(ended), Ok)?))
-            }
-        };
-        let (ended, end) = ended.unzip();
-        // Where its key was sealed anew since, the name has had it for longer.
-        let began = match &held.first {
-            Some(first) => {
-                verifier.change_of_name(proven, first, key, vault)?;
-                proven.sequence(first)?
-            }
-            None => proven.sequence(first)?,
-        };
-        let since = LogTime::from_unix_ms(held.began_ms);
-        Ok(Held { key, ended, proven: Arc::clone(proven), leaf, began, since, end })
-    }
-
     /// The times for which a path led somewhere, newest first.
     pub(crate) async fn periods(&self, path: &RemotePath) -> Result<Vec<Period>, ClientError> {
+        self.periods_of(path, Scope::Path).await
+    }
+
+    /// The same, with what was removed from its directory before that got its name: the trash lists it under this path.
+    pub(crate) async fn periods_with_trash(
+        &self,
+        path: &RemotePath,
+    ) -> Result<Vec<Period>, ClientError> {
+        self.periods_of(path, Scope::WithTrash).await
+    }
+
+    async fn periods_of(
+        &self,
+        path: &RemotePath,
+        scope: Scope,
+    ) -> Result<Vec<Period>, ClientError> {
         let is_a_directory = || ClientError::IsADirectory { what: path.to_string() };
         let (root, depth) = match self.start(path).await? {
             (Place::Home(root), depth) => (root, depth),
@@ -216,7 +134,7 @@ impl Session {
         let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
         let mut at = vec![Above { directory: root, from, to, since, gone, is_numbered: true }];
         for name in above {
-            let periods = self.below(&at, name).await?;
+            let periods = self.below(&at, name, scope).await?;
             let directories = periods.into_iter().filter_map(|period| {
                 let directory = period.found.directory().cloned()?;
                 let Period { from, to, since, gone, is_numbered, .. } = period;
@@ -225,7 +143,7 @@ impl Session {
             });
             at = directories.collect();
         }
-        let mut periods = self.below(&at, last).await?;
+        let mut periods = self.below(&at, last, scope).await?;
         if periods.is_empty() {
             return Err(ClientError::not_found(path));
         }
@@ -241,111 +159,105 @@ impl Session {
         Ok(periods)
     }
 
-    /// What a name was in each of these directories, while the path led there.
-    async fn below(&self, above: &[Above], name: &FileName) -> Result<Vec<Period>, ClientError> {
+    /// What a name held in each of these directories, while the path led there.
+    async fn below(
+        &self,
+        above: &[Above],
+        name: &FileName,
+        scope: Scope,
+    ) -> Result<Vec<Period>, ClientError> {
         let mut periods = Vec::new();
         for above in above {
-            let directory = &above.directory;
-            let tag = directory.secret.name_tag(name);
-            let enough = |held: &Held| held.began <= above.from;
-            let held = match self.held(directory.inode, &directory.vault, tag, enough).await {
-                // It was purged, or hangs from nothing any more.
+            let with_trash =
+                scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != How::Moved);
+            let tag = above.directory.secret.name_tag(name);
+            let held = match self
+                .held(&above.directory, tag, if with_trash { 0 } else { above.from })
+                .await
+            {
+                // It was purged, or moved out of the user's reach.
                 Err(ClientError::NotFound { .. }) => continue,
+                Err(ClientError::Denied { .. }) if above.to.is_some() => continue,
                 held => held?,
             };
-            for held in held {
-                let begins_later = above.to.is_some_and(|to| held.began >= to);
-                let ended_before = held.end.is_some_and(|end| end < above.from);
+            for Held { parent, found, began, since, ended } in held {
+                let begins_later = above.to.is_some_and(|to| began >= to);
+                let ended_before = ended.is_some_and(|(end, gone)| {
+                    end < above.from && !(with_trash && gone.how != How::Moved)
+                });
                 if begins_later || ended_before || periods.len() >= PERIODS_MAX {
                     continue;
                 }
-                periods.push(self.period(above, held)?);
+                let (end, gone) =
+                    ended.filter(|(end, _)| above.to.is_none_or(|to| *end <= to)).unzip();
+                periods.push(Period {
+                    parent,
+                    found,
+                    from: if end.is_some_and(|end| end < above.from) {
+                        began
+                    } else {
+                        began.max(above.from)
+                    },
+                    to: end.or(above.to),
+                    since: since.max(above.since),
+                    gone: gone.or(above.gone.map(|gone| Gone { how: How::WithDirectory, ..gone })),
+                    is_numbered: above.is_numbered,
+                });
             }
         }
         Ok(periods)
     }
 
-    fn period(&self, above: &Above, held: Held) -> Result<Period, ClientError> {
-        let Held { key, ended, proven, leaf, began, since, end, .. } = held;
-        let own_end = end.filter(|end| above.to.is_none_or(|to| *end <= to));
-        let gone = match (own_end, ended) {
-            (Some(_), Some(gone)) => Some(gone),
-            _ => above.gone.map(|gone| Gone { how: How::WithDirectory, ..gone }),
-        };
-        // Whatever the version is, it is no news of the present.
-        let found =
-            self.connection().open_found(&above.directory, Some(key.tag), &proven, leaf, began)?;
-        Ok(Period {
-            parent: Arc::clone(&above.directory),
-            found,
-            from: began.max(above.from),
-            to: own_end.or(above.to),
-            since: since.max(above.since),
-            gone,
-            is_numbered: above.is_numbered,
-        })
-    }
-
-    /// One page of the versions of an inode, newest first, with how many log entries there were before each.
+    /// One page of the versions of an inode, newest first.
     async fn versions_of(
         &self,
         period: &Period,
         page_size: u32,
         page_token: String,
-    ) -> Result<(Vec<(u64, VersionInfo)>, String), ClientError> {
+    ) -> Result<(Vec<VersionInfo>, String), ClientError> {
         let (connection, found) = (self.connection(), &period.found);
-        let Some(key) = found.file_keys() else {
+        if found.kind() == Kind::Directory {
             return Ok((vec![directory_version(period)], String::new()));
-        };
+        }
+        let key = found
+            .file_keys()
+            .ok_or_else(|| ClientError::Denied { what: found.name.to_string() })?;
         let inode = found.inode();
-        let min_revision = connection.seen.revision();
-        let request =
-            pb::ListVersionsRequest { inode: id_bytes(inode), page_size, page_token, min_revision };
-        let answer = connection.transport.list_versions(&connection.credentials, request).await;
-        let answer = answer.map_err(|status| ClientError::of_status(&status))?;
-        let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
-        connection.admit_authors(&proven).await?;
-        connection.admit_revision(answer.revision, min_revision, &answer.position).await?;
-        let mut versions = Vec::with_capacity(answer.versions.len());
-        let mut newer: Option<u64> = None;
-        for version in answer.versions {
-            let leaf =
-                version.head.ok_or_else(|| ClientError::tampered("a version without its leaf"))?;
-            let head = connection.verifier.head(&proven, &leaf, inode, &found.vault)?;
+        let (heads, next) =
+            self.heads(inode, &found.vault, period.to, (page_size, page_token)).await?;
+        let mut versions = Vec::with_capacity(heads.len());
+        for (head, committed) in heads {
             let number = head.leaf.version;
-            if newer.is_some_and(|newer| newer <= number) {
-                return Err(ClientError::tampered("versions out of order"));
-            }
-            newer = Some(number);
             let info = open_version_info(&connection.cluster, inode, key, &head)?;
             let before = found.versions_before;
-            let numbered = |number: u64| if period.is_numbered { before + number } else { 0 };
-            let sequence = proven.sequence(&leaf)?;
+            let numbered =
+                |number: u64| if period.is_numbered { before.saturating_add(number) } else { 0 };
+
             let version = VersionInfo {
                 version: numbered(number),
-                revision: sequence + 1,
+                revision: head.sequence + 1,
                 kind: found.kind(),
                 gone: None,
                 length: info.length,
                 mtime_ns: info.mtime_ns,
-                committed: LogTime::from_unix_ms(version.log_time_ms),
+                committed,
                 author: head.author,
                 restored: Some(head.leaf.restored)
                     .filter(|it| *it > 0)
                     .map(numbered)
                     .filter(|it| *it > 0),
             };
-            versions.push((number, version));
+            versions.push(version);
         }
-        Ok((versions, answer.next_page_token))
+        Ok((versions, next))
     }
 }
 
 /// A directory that a path has led to counts as one version.
-fn directory_version(period: &Period) -> (u64, VersionInfo) {
+fn directory_version(period: &Period) -> VersionInfo {
     let found = &period.found;
     let version = if period.is_numbered { found.versions_before + 1 } else { 0 };
-    let info = VersionInfo {
+    VersionInfo {
         version,
         revision: period.from + 1,
         kind: Kind::Directory,
@@ -355,8 +267,7 @@ fn directory_version(period: &Period) -> (u64, VersionInfo) {
         committed: period.since,
         author: found.author,
         restored: None,
-    };
-    (1, info)
+    }
 }
 
 pub(crate) async fn versions(
@@ -437,13 +348,11 @@ pub(crate) async fn versions_page(
             let (versions, next) = match asked {
                 // It was purged while we were on the way.
                 Err(ClientError::NotFound { .. }) => break,
+                // It has left the path, and the user's reach.
+                Err(ClientError::Denied { .. }) if period.to.is_some() => break,
                 asked => asked?,
             };
-            for (_, mut version) in versions {
-                // What was written after it had left belongs to where it went.
-                if period.to.is_some_and(|to| version.revision > to) {
-                    continue;
-                }
+            for mut version in versions {
                 if !is_under_way {
                     version.gone = period.gone;
                     is_under_way = true;
@@ -477,6 +386,10 @@ impl Session {
             |period: &Period| period.is_numbered && number > period.found.versions_before;
         let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
         let own = number - period.found.versions_before;
+        // Later versions belong to where the file went, and have its keys.
+        if self.last_version(&period).await?.is_some_and(|last| own > last) {
+            return Err(missing());
+        }
         Ok((period, own))
     }
 }
@@ -500,7 +413,9 @@ impl Session {
                 }
                 continue;
             }
-            if let Some(number) = self.newest_version(&period, revision).await? {
+            if let Some(number) =
+                self.newest_version(period.found.inode(), &period.found.vault, revision).await?
+            {
                 return Ok((period, Some(number)));
             }
         }
@@ -510,25 +425,26 @@ impl Session {
     /// The version that a file had when it left a path, by its own number; none for a directory.
     pub(crate) async fn last_version(&self, period: &Period) -> Result<Option<u64>, ClientError> {
         match period.to {
-            Some(to) if period.found.kind() != Kind::Directory => {
-                self.newest_version(period, to).await
+            Some(to) if period.found.file_keys().is_some() => {
+                self.newest_version(period.found.inode(), &period.found.vault, to).await
             }
             _ => Ok(None),
         }
     }
 
-    /// The newest version of a file that was there at a revision, by its own number.
-    async fn newest_version(
+    /// The newest version of a file that existed at a revision, by its own number.
+    pub(crate) async fn newest_version(
         &self,
-        period: &Period,
+        inode: InodeId,
+        vault: &Vault,
         revision: u64,
     ) -> Result<Option<u64>, ClientError> {
         let mut token = String::new();
         loop {
-            let (versions, next) = self.versions_of(period, VERSIONS_PAGE, token).await?;
-            let then = versions.iter().find(|(_, version)| version.revision <= revision);
-            if then.is_some() || next.is_empty() {
-                return Ok(then.map(|(number, _)| *number));
+            let (heads, next) =
+                self.heads(inode, vault, Some(revision), (VERSIONS_PAGE, token)).await?;
+            if !heads.is_empty() || next.is_empty() {
+                return Ok(heads.first().map(|(head, _)| head.leaf.version));
             }
             token = next;
         }

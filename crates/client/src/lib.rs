@@ -4,7 +4,7 @@
 //!
 //! Read it in the order of a command: [`contact`] finds and pins a cluster, [`account`] registers and
 //! logs in, [`session`] holds what a logged-in user can do. Below that lie reading with verification
-//! (`read`, `verify`, `resolve`), writing (`change`, `upload`, `chunks`) and local files (`local`).
+//! (`verify`, `resolve`), writing (`write`, `change`, `upload`, `chunks`) and local files (`local`).
 //!
 //! Nothing here prints, and no task outlives the session that started it.
 
@@ -49,19 +49,16 @@ mod node;
 mod past;
 mod peers;
 mod people;
-mod principal;
 mod promise;
 mod proxy;
 mod published;
 mod put_tree;
 mod rate_limit;
-mod read;
-mod records;
 mod relink;
-mod renew;
 mod resolve;
 mod restore;
 mod restore_tree;
+mod rotate;
 mod seen;
 mod sessions;
 mod shares;
@@ -72,11 +69,10 @@ mod state_dir;
 mod trash;
 mod upload;
 mod usage;
-mod vault;
 mod verify;
 pub mod walk;
-mod whereabouts;
 mod whose;
+mod write;
 mod xattrs;
 
 #[cfg(test)]
@@ -105,11 +101,14 @@ pub use past::Moment;
 pub use progress::{Note, Progress, Report, Silent, TreeReport};
 pub use published::{PublishOptions, Published};
 pub use rate_limit::RateLimit;
+pub use relink::AccessEffect;
+pub use restore::Restored;
 pub use restore_tree::{SetBack, SetBackMode};
+pub use rotate::Rotation;
 pub use selection::Selection;
 pub use session::{EntryInfo, Session, Stat, VersionInfo};
 pub use sessions::SessionInfo;
-pub use sharing::{AccessChange, AccessGrant, SharedItem};
+pub use sharing::{AccessChange, AccessChanged, AccessGrant, SharedItem};
 pub use source::PieceStream;
 pub use state::{SessionFile, SessionState};
 pub use sync::{Difference, Emptied, Step, SyncReport};

@@ -18,14 +18,15 @@ use serde::{Deserialize, Serialize};
 use crate::account::now_ns;
 use crate::content::Content;
 use crate::error::ClientError;
-use crate::listing::Listing;
 use crate::node::{Found, Secret, open_attributes};
 use crate::options::PutOptions;
 use crate::progress::Progress;
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
-use crate::shares::{MESSAGES, SharedRoot};
+use crate::shares::MESSAGES;
 use crate::sharing::AccessChange;
+use crate::verify::Listing;
+use crate::verify::SharedRoot;
 
 /// The longest text.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -242,7 +243,7 @@ async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Resul
     session.change_access(&top, &AccessChange::Restrict(true)).await?;
     session.mkdir(folder, true).await?;
     let change = AccessChange::Give { user: to.clone(), role: Role::Reader, until: None };
-    session.change_access(folder, &change).await
+    session.change_access(folder, &change).await.map(drop)
 }
 
 fn number_of(name: &FileName) -> Option<u64> {
@@ -321,7 +322,7 @@ async fn write_marks(
         && let Some((top, _)) = at.split()
     {
         match session.mkdir(&top, false).await {
-            Ok(()) => session.change_access(&top, &AccessChange::Restrict(true)).await?,
+            Ok(()) => session.change_access(&top, &AccessChange::Restrict(true)).await.map(drop)?,
             Err(ClientError::Exists { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -338,7 +339,7 @@ async fn gather(
     marks: &mut Marks,
 ) -> Result<Inbox, ClientError> {
     session.forget_shares();
-    let roots = session.shared_roots().await?;
+    let roots = session.listed_roots().await?;
     let mut inbox = Inbox::default();
     let own = path(format!("/{}/{MESSAGES}/messages", session.name()))?;
     let written_to = match session.list(&own, false).await {
@@ -417,7 +418,7 @@ fn cut(inbox: &mut Inbox, latest: bool) {
 /// Whether the user shares something with whoever has sent messages.
 async fn shares_with(session: &Session, root: &SharedRoot) -> Result<bool, ClientError> {
     let Some(sender) = root.vault.owner() else { return Ok(false) };
-    let shared = session.shares_of(Some(sender)).await?;
+    let shared = session.shares_of(sender).await?;
     Ok(shared.iter().any(|it| it.owner == *session.name() && !it.has_messages()))
 }
 

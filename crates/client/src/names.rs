@@ -9,25 +9,24 @@ use coffer_crypto::random::write_id;
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::InodeId;
 use coffer_model::name::{FileName, RemotePath, UserName};
-use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash, Object};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_proto::v1 as pb;
 
 use crate::account::now_ns;
 use crate::change::{OpOutcome, PlannedOp};
 use crate::error::ClientError;
-use crate::listing::{ListStop, Listing, Position};
 use crate::node::{
     Directory, FIRST_KEY, Found, Keys, Secret, Wrapped, open_attributes, open_version_info,
     seal_attributes, seal_entry,
 };
 use crate::options::Guards;
-use crate::read::object_query;
-use crate::relink::Relinked;
+use crate::relink::{AccessEffect, Target};
 use crate::resolve::{Located, Place, attrs_and_head, nothing};
 use crate::session::{EntryInfo, Session, Stat};
 use crate::upload::plain_attrs;
-use crate::verify::Checked;
+use crate::verify::Current;
+use crate::verify::{ListStop, Listing, Position};
 
 /// Permission bits of a new directory where nothing else is known.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -124,9 +123,9 @@ pub(crate) async fn rename(
     from: &RemotePath,
     to: &RemotePath,
     guards: &Guards,
-) -> Result<(), ClientError> {
+) -> Result<Vec<AccessEffect>, ClientError> {
     if from == to {
-        return session.locate(from, nothing()).await?.live(from).map(|_| ());
+        return session.locate(from, nothing()).await?.live(from).map(|_| Vec::new());
     }
     if from.names().is_empty() {
         return Err(ClientError::IsAHome { what: from.to_string() });
@@ -139,31 +138,33 @@ pub(crate) async fn rename(
     }
     let mut attempts = session.attempts(from.to_string());
     loop {
-        let source = session.locate_to_change(from, guards.want(&guards.source)).await?;
+        let source = session.locate_to_link(from, guards.want(&guards.source)).await?;
         let parent = Arc::clone(&source.parent);
         let moved = source.live(from)?;
         is_within_reach(&parent, from)?;
         check_etag(guards.source.as_deref(), Some(&moved), from)?;
-        let target = session.locate_to_change(to, guards.want(&guards.target)).await?;
-        let current = target.found.as_ref().filter(|found| found.is_live());
+        let target = session.locate_to_link(to, guards.want(&guards.target)).await?;
+        is_within_reach(&target.parent, to)?;
+        let current = target.current();
         check_etag(guards.target.as_deref(), current, to)?;
         let mut ops = Vec::new();
         ops.extend(guards.source.as_ref().and_then(|_| required(&moved)));
-        ops.push(session.rename_op(&parent, &moved, &target)?);
+
         if guards.target.is_some()
             && let Some(required) = current.and_then(required)
         {
             ops.insert(0, required);
         }
-        match session.apply_guarded(ops).await? {
-            Ok(_) => return session.save_marks_if_due().await,
-            Err(rejection) if looks_again(&rejection) => attempts.next_attempt().await?,
+        let name = Some((moved.key, moved.entry.clone(), moved.hash));
+        let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
+        match session.link(&source, Target { path: to, located: &target }, ops).await? {
+            Ok(effects) => return session.save_marks_if_due().await.map(|()| effects),
             Err(
                 rejection @ (Rejection::NotEmpty
                 | Rejection::IsADirectory
                 | Rejection::NotADirectory),
             ) => return Err(ClientError::rejected(rejection, &to.to_string())),
-            Err(rejection) => return Err(ClientError::rejected(rejection, &from.to_string())),
+            Err(rejection) => session.retry(&mut attempts, rejection, from).await?,
         }
     }
 }
@@ -211,10 +212,7 @@ pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(),
         let op = PlannedOp::within(&found.vault, Op::Undelete { entry }, Vec::new());
         match session.changes()?.apply(op).await? {
             Ok(_) => return session.save_marks_if_due().await,
-            Err(rejection) if looks_again(&rejection) => {
-                session.look_again(&mut attempts, &rejection, path).await?
-            }
-            Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
         }
     }
 }
@@ -226,16 +224,8 @@ impl Guards {
     }
 }
 
-/// Whether an op was refused over something that has changed since it was made.
-pub(crate) fn looks_again(rejection: &Rejection) -> bool {
-    matches!(
-        rejection,
-        Rejection::Conflict { .. } | Rejection::AccessChanged | Rejection::KeysStale
-    )
-}
-
 /// What is shared by itself keeps its name: only who has access to the directory can change that.
-fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
+pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
     if parent.is_out_of_reach() {
         let what = format!("only people with access to the directory can move or remove {path}");
         return Err(ClientError::Denied { what });
@@ -283,16 +273,13 @@ impl Session {
         attributes: (u32, i64),
     ) -> Result<(), ClientError> {
         if !parents {
-            let located = match self.place(path, nothing()).await? {
-                Place::Name(located) if located.is_exposed() => {
-                    Box::new(self.locate_to_change(path, nothing()).await?)
+            let located = match self.locate_to_link(path, nothing()).await {
+                Err(ClientError::IsADirectory { what }) => {
+                    return Err(ClientError::Exists { what });
                 }
-                Place::Name(located) => located,
-                Place::Top | Place::Home(_) | Place::Way(_) => {
-                    return Err(ClientError::Exists { what: path.to_string() });
-                }
+                located => located?,
             };
-            return self.make_directory(*located, path, false, attributes).await.map(|_| ());
+            return self.make_directory(located, path, false, attributes).await.map(|_| ());
         }
         let (_, depth) = self.start(path).await?;
         // What exists is found with one question; what is missing is made from there on.
@@ -302,7 +289,7 @@ impl Session {
             Err(error) => return Err(error),
         }
         for at in path.prefixes().skip(depth + 1) {
-            let located = self.locate_to_change(&at, nothing()).await?;
+            let located = self.locate_to_link(&at, nothing()).await?;
             let attributes = if at == *path { attributes } else { (DIRECTORY_MODE, now_ns()) };
             self.make_directory(located, &at, true, attributes).await?;
         }
@@ -328,6 +315,7 @@ impl Session {
                         return Ok(Arc::clone(directory));
                     }
                     (true, None) if existing_is_good => {
+                        found.secret.keys()?;
                         return Err(ClientError::NotADirectory { what });
                     }
                     (true, _) => return Err(ClientError::Exists { what }),
@@ -338,10 +326,9 @@ impl Session {
                 self.new_directory(&located.parent, &located.name, former, mode, mtime_ns);
             match self.changes()?.apply(op).await? {
                 Ok(_) => return Ok(directory),
-                Err(rejection) if looks_again(&rejection) => attempts.next_attempt().await?,
-                Err(rejection) => return Err(ClientError::rejected(rejection, &what)),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
-            located = self.locate_to_change(path, nothing()).await?;
+            located = self.locate_to_link(path, nothing()).await?;
         }
     }
 
@@ -380,18 +367,6 @@ impl Session {
         (Arc::new(Directory::new(inode, secret, &parent.vault)), op)
     }
 
-    pub(crate) fn rename_op(
-        &self,
-        parent: &Directory,
-        moved: &Found,
-        target: &Located,
-    ) -> Result<PlannedOp, ClientError> {
-        let from = Some((moved.key, moved.entry.clone(), moved.hash));
-        let relinked = Relinked { was_in: parent, was: moved, from, is_exposed: false };
-        let expected = target.found.as_ref().map(|found| found.hash);
-        self.relink_op(relinked, &target.parent, &target.name, expected)
-    }
-
     async fn remove_where(
         &self,
         path: &RemotePath,
@@ -414,8 +389,7 @@ impl Session {
             let required = if_etag.and_then(|_| required(&found));
             match self.apply_guarded(required.into_iter().chain([op]).collect()).await? {
                 Ok(_) => return self.save_marks_if_due().await,
-                Err(rejection) if looks_again(&rejection) => attempts.next_attempt().await?,
-                Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
     }
@@ -430,7 +404,7 @@ impl Session {
         let mut homes =
             vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own }];
         self.forget_shares();
-        let roots = self.shared_roots().await?;
+        let roots = self.listed_roots().await?;
         let roots = roots.iter().filter(|root| !root.has_messages());
         let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
         for owner in others {
@@ -450,7 +424,11 @@ impl Session {
         for name in names {
             let below = path.join(name.clone());
             let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
-            let stat = Box::pin(self.stat(&below)).await?;
+            let stat = match Box::pin(self.stat(&below)).await {
+                // Two shares have this path.
+                Err(ClientError::Denied { .. }) => top(),
+                stat => stat?,
+            };
             entries.push(EntryInfo { name, deleted: false, stat });
         }
         Ok(entries)
@@ -488,7 +466,7 @@ impl Session {
     }
 
     async fn stat_root(&self, root: &Directory) -> Result<Stat, ClientError> {
-        let attrs = self.root_attrs(root).await?;
+        let attrs = self.attrs_of(root.inode, &root.vault).await?;
         let key = Keys::Directory(root);
         let attrs = open_attributes(&self.connection().cluster, root.inode, key, &attrs)?;
         Ok(Stat {
@@ -497,17 +475,6 @@ impl Session {
             mtime_ns: attrs.mtime_ns,
             ..top()
         })
-    }
-
-    /// The attributes of a home's root, which no entry points at.
-    pub(crate) async fn root_attrs(
-        &self,
-        root: &Directory,
-    ) -> Result<Checked<coffer_model::object::AttrsLeaf>, ClientError> {
-        let reading = self.questions().ask(object_query(&Object::Attrs(root.inode))).await?;
-        let (proven, leaf) = reading.into_object()?;
-        let leaf = leaf.ok_or_else(|| ClientError::tampered("the home has no attributes"))?;
-        self.connection().verifier.attrs(&proven, &leaf, root.inode, &root.vault)
     }
 }
 

@@ -15,7 +15,7 @@ use coffer_crypto::random::random_bytes;
 use coffer_crypto::seal::{
     AttrsContext, VersionContext, open_attrs, open_version, seal_attrs, seal_version,
 };
-use coffer_crypto::wrap::{FormerContext, WrapContext};
+use coffer_crypto::wrap::WrapContext;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId, WriteId};
 use coffer_model::name::FileName;
@@ -23,12 +23,11 @@ use coffer_model::object::{
     AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind, LeafHash, VAULT_ROOT_WRAP,
     key_in_wrap,
 };
-use coffer_proto::v1 as pb;
 
 use crate::error::ClientError;
 use crate::shares::MESSAGES;
-use crate::vault::Vault;
 use crate::verify::Checked;
+use crate::verify::Vault;
 
 /// The generation of the key that something new has.
 pub(crate) const FIRST_KEY: u32 = 1;
@@ -174,7 +173,8 @@ pub(crate) enum Keys<'a> {
 }
 
 impl<'a> Keys<'a> {
-    fn latest(self) -> (u32, ObjectKey<'a>) {
+    /// The current key with its generation.
+    pub(crate) fn latest(self) -> (u32, ObjectKey<'a>) {
         match self {
             Self::Directory(directory) => (directory.generation, (&directory.secret).into()),
             Self::File(keys) => (keys.generation, (&keys.latest).into()),
@@ -201,35 +201,9 @@ pub(crate) struct Opened {
 
 impl Opened {
     /// All of them with their generations, the latest first.
-    pub(crate) fn all(&self) -> impl Iterator<Item = (u32, &ChildSecret)> {
+    pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = (u32, &ChildSecret)> {
         let former = self.former.iter().map(|(generation, secret)| (*generation, secret));
         std::iter::once((self.generation, &self.latest)).chain(former)
-    }
-
-    /// Opens former keys, each with one that came after it.
-    pub(crate) fn with_former(
-        cluster: &ClusterId,
-        inode: InodeId,
-        generation: u32,
-        latest: ChildSecret,
-        sealed: &[pb::FormerKey],
-    ) -> Result<Self, ClientError> {
-        let mut opened = Self { generation, latest, former: Vec::new() };
-        for key in sealed {
-            let under = key.sealed_under;
-            let later = if under == generation {
-                Some(&opened.latest)
-            } else {
-                opened.former.iter().find(|(it, _)| *it == under).map(|(_, secret)| secret)
-            };
-            // A key that cannot be reached is of use to nobody, and keeps nobody from the others.
-            let Some(later) = later.filter(|_| under > key.generation) else { continue };
-            let context = FormerContext { cluster: *cluster, inode, generation: under };
-            if let Ok(former) = later.unwrap_former(&context, &key.sealed) {
-                opened.former.push((key.generation, former));
-            }
-        }
-        Ok(opened)
     }
 }
 
@@ -241,6 +215,7 @@ pub(crate) struct Found {
     pub(crate) hash: LeafHash,
     /// Who gave the name to it.
     pub(crate) author: PrincipalId,
+
     pub(crate) name: FileName,
     pub(crate) secret: Secret,
     /// The vault it lies in.
@@ -324,20 +299,6 @@ pub(crate) fn open_name(
 ) -> Result<FileName, ClientError> {
     let context = NameContext { cluster: *cluster, directory: directory.inode, inode: entry.inode };
     Ok(directory.of(entry.generation)?.open_name(&context, sealed_name, &key.tag)?)
-}
-
-/// Opens the keys behind a verified entry, which must be of its kind. Those of a vault's root are not there.
-pub(crate) fn open_keys(
-    cluster: &ClusterId,
-    directory: &Directory,
-    entry: &EntryLeaf,
-    vault: &Arc<Vault>,
-    former: &[pb::FormerKey],
-) -> Result<Secret, ClientError> {
-    let (generation, latest) = child_secret(cluster, directory, entry)?;
-    let opened = Opened::with_former(cluster, entry.inode, generation, latest, former)?;
-    let is_exposed = directory.is_exposed || entry.generation < directory.generation;
-    keys_of(entry.inode, entry.kind, opened, vault, is_exposed)
 }
 
 /// Opened keys as those of a file or directory, whichever the entry says.

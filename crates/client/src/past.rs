@@ -2,9 +2,6 @@
 
 use coffer_model::name::RemotePath;
 use coffer_model::time::LogTime;
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
-use coffer_proto::v1::query::Query;
 
 use crate::error::ClientError;
 use crate::session::Session;
@@ -23,9 +20,10 @@ pub(crate) async fn as_of(session: &Session, moment: Moment) -> Result<Session, 
         Moment::Time(time) => time.unix_ms(),
         Moment::Revision(_) => u64::MAX,
     };
-    let (found, now) = revision_at(session, time).await?;
+    let found = session.revisions_at(time).await?;
+    let now = found.now;
     let at = match moment {
-        Moment::Time(_) => found.revision.min(now),
+        Moment::Time(_) => found.then,
         Moment::Revision(u64::MAX) => now,
         Moment::Revision(revision) if revision > now => {
             let what = format!("revision {revision} is still to come: the cluster is at {now}");
@@ -33,11 +31,11 @@ pub(crate) async fn as_of(session: &Session, moment: Moment) -> Result<Session, 
         }
         Moment::Revision(revision) => revision,
     };
-    if found.history_since == 0 {
+    if found.first == 0 {
         let what = "reading the past, before all members of the cluster are of this release and ready for it,";
         return Err(ClientError::Unsupported { what: what.to_owned() });
     }
-    if at < found.history_since {
+    if at < found.first {
         let what =
             "nothing is kept of that time: the history of this cluster begins later".to_owned();
         return Err(ClientError::Invalid { what });
@@ -47,20 +45,7 @@ pub(crate) async fn as_of(session: &Session, moment: Moment) -> Result<Session, 
 
 /// The first revision that can be read as a whole; 0 where the cluster keeps no history yet.
 pub(crate) async fn history_since(session: &Session) -> Result<u64, ClientError> {
-    Ok(revision_at(session, u64::MAX).await?.0.history_since)
-}
-
-/// What a server says of a time, and the revision at which it says so: no older one than this session has seen.
-async fn revision_at(
-    session: &Session,
-    time_ms: u64,
-) -> Result<(pb::MomentAnswer, u64), ClientError> {
-    let query = Query::Moment(pb::MomentQuery { time_ms });
-    let mut reading = session.questions().ask(query).await?;
-    match reading.answers.pop() {
-        Some(Answer::Moment(answer)) => Ok((answer, reading.revision)),
-        _ => Err(ClientError::tampered("another answer than was asked for")),
-    }
+    Ok(session.revisions_at(u64::MAX).await?.first)
 }
 
 impl Session {

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 
 use coffer_crypto::keyring::Pin;
-use coffer_model::access::Member;
+
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
@@ -18,9 +18,9 @@ use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 use crate::error::ClientError;
-use crate::principal::{Principal, by_id, by_name};
 use crate::session::Session;
 use crate::state_dir::{make_parent, read_if_there};
+use crate::verify::Principal;
 
 const FORMAT: u8 = 1;
 
@@ -81,6 +81,23 @@ impl People {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 
+    /// Whether a record agrees with the pins of its name and of its id.
+    pub(crate) fn allows(
+        &self,
+        name: &UserName,
+        id: PrincipalId,
+        has_identity: impl Fn(&PublicKey) -> bool,
+    ) -> bool {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.iter().all(|(pinned, (principal, identity))| {
+            if pinned == name {
+                has_identity(identity) && principal.is_none_or(|it| it == id)
+            } else {
+                *principal != Some(id)
+            }
+        })
+    }
+
     /// Checks somebody's identity against the one that was met, or remembers it.
     pub(crate) fn meet(&self, met: &Principal) -> Result<(), ClientError> {
         let name = &met.name;
@@ -132,11 +149,8 @@ pub(crate) async fn accept(session: &Session, name: &UserName) -> Result<PublicK
 impl Session {
     /// The user or group with a name, whose identity is the one that was met first.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
-        let found = self.connection().principals(&[by_name(name)]).await?.pop().flatten();
+        let found = self.connection().principal_named(name).await?;
         let met = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
-        if met.name != *name {
-            return Err(ClientError::tampered("another user than was asked for"));
-        }
         self.admit(met).await
     }
 
@@ -158,36 +172,17 @@ impl Session {
         Ok(met)
     }
 
-    /// Users and groups by their ids, in that order.
+    /// The users and groups that a verified record names, in that order.
     pub(crate) async fn principals(
         &self,
         ids: &[PrincipalId],
     ) -> Result<Vec<Principal>, ClientError> {
-        let queries: Vec<_> = ids.iter().map(by_id).collect();
-        let found = self.connection().principals(&queries).await?;
-        let checked = ids.iter().zip(found).map(|(id, found)| match found {
-            Some(found) if found.id == *id => Ok(found),
-            Some(_) => Err(ClientError::tampered("another user than was asked for")),
-            None => Err(ClientError::not_found(format!("the user {id}"))),
-        });
-        checked.collect()
+        let found: Option<Vec<_>> = self.connection().principals(ids).await?.into_iter().collect();
+        found.ok_or_else(|| ClientError::tampered("the record of a user is withheld"))
     }
 
     /// The user or group with an id.
     pub(crate) async fn principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
         self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
-    }
-
-    /// What the keys of a vault are sealed to for its members, whose identities the signed list names.
-    pub(crate) async fn members(&self, members: &[Member]) -> Result<Vec<Principal>, ClientError> {
-        let ids: Vec<PrincipalId> = members.iter().map(|member| member.principal).collect();
-        let found = self.principals(&ids).await?;
-        let checked = members.iter().zip(found).map(|(member, found)| {
-            if !found.has_identity(&member.identity) {
-                return Err(ClientError::KeyChanged { name: found.name.to_string() });
-            }
-            Ok(found)
-        });
-        checked.collect()
     }
 }

@@ -12,13 +12,13 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 
 use crate::change::PlannedOp;
 use crate::error::ClientError;
-use crate::listing::Listing;
 use crate::node::{Found, Secret, open_attributes};
 use crate::progress::Progress;
-use crate::read::id_bytes;
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
-use crate::shares::SharedRoot;
+use crate::verify::Listing;
+use crate::verify::SharedRoot;
+use crate::verify::id_bytes;
 
 /// The name of the directory.
 const PUBLIC: &str = "public";
@@ -195,7 +195,7 @@ pub(crate) async fn unpublish(session: &Session, what: &str) -> Result<RemotePat
 /// What people have published that has all of the words in it.
 pub(crate) async fn search(session: &Session, words: &str) -> Result<Vec<Published>, ClientError> {
     session.forget_shares();
-    let roots = session.public_roots().await?;
+    let roots = session.listed_public_roots().await?;
     let listed = stream::iter(roots.iter().cloned()).map(|root| async move {
         let owner = root.owner.clone();
         listed_in(session, root).await.or_else(|error| {

@@ -279,6 +279,9 @@ impl Walk {
             self.count((shown.to_owned(), Ok(Done::Directory)));
             return Ok((directory, false));
         }
+        if session.must_resolve(&frame.remote, None) {
+            return self.directory_by_path(shown, mode, time).await;
+        }
         let former = existing.map(|tombstone| tombstone.hash);
         let (directory, op) = session.new_directory(&frame.remote, &local.name, former, mode, time);
         // In a directory that this walk has made nobody else makes anything: there is nothing to wait
@@ -317,12 +320,22 @@ impl Walk {
                 Ok((directory, false))
             }
             Err(Rejection::AccessChanged | Rejection::KeysStale) => {
-                let done = self.job.make_anew(shown, mode, time).await?;
-                self.count((what, Ok(done)));
-                Ok((session.directory(&remote_path(shown)?).await?, false))
+                self.directory_by_path(shown, mode, time).await
             }
             Err(rejection) => Err(ClientError::rejected(rejection, shown)),
         }
+    }
+
+    /// Creates a directory whose parent needs a new key first.
+    async fn directory_by_path(
+        &mut self,
+        shown: &str,
+        mode: u32,
+        time: i64,
+    ) -> Result<(Arc<Directory>, bool), ClientError> {
+        let done = self.job.make_anew(shown, mode, time).await?;
+        self.count((shown.to_owned(), Ok(done)));
+        Ok((self.job.session.directory(&remote_path(shown)?).await?, false))
     }
 
     /// Gives the root of the tree the mode and time of the local one.
@@ -442,6 +455,7 @@ impl Job {
             if_version: None,
             if_etag: None,
             named: None,
+            seed: None,
             write: write_id(),
             resumed: false,
             tally: &self.tally,
@@ -510,15 +524,9 @@ impl Job {
         if attrs.mode == mode && attrs.mtime_ns == time {
             return Ok(());
         }
-        let op = self.session.attrs_op(&found.vault, found.inode(), key, existing, &|attrs| {
-            attrs.mode = mode;
-            attrs.mtime_ns = time;
-        })?;
-        match self.session.changes()?.apply(op).await? {
-            // Somebody else has just set them; theirs are as good.
-            Ok(_) | Err(Rejection::Conflict { .. }) => Ok(()),
-            Err(rejection) => Err(ClientError::rejected(rejection, shown)),
-        }
+        let set =
+            |attrs: &mut coffer_crypto::content::Attrs| (attrs.mode, attrs.mtime_ns) = (mode, time);
+        self.session.set_attributes(&remote_path(shown)?, set).await
     }
 }
 

@@ -2,6 +2,8 @@
 //! its names are computed from remembered keys. What comes back is verified step by step, and a
 //! directory that has been replaced meanwhile is noticed, for its inode is another.
 
+mod start;
+
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -11,9 +13,8 @@ use coffer_proto::v1 as pb;
 
 use crate::error::ClientError;
 use crate::node::{Directory, Found, Secret};
-use crate::read::{walk_query, walked};
 use crate::session::Session;
-use crate::shares::{MESSAGES, SharedRoot};
+use crate::verify::Vault;
 
 /// What is wanted beyond the name.
 pub(crate) fn nothing() -> pb::Want {
@@ -45,6 +46,32 @@ pub(crate) enum Place {
     Name(Box<Located>),
 }
 
+impl Place {
+    /// The name, for an operation that cannot apply to a home or to the root of a share.
+    pub(crate) fn named(self, path: &RemotePath) -> Result<Located, ClientError> {
+        match self {
+            Self::Name(located) => Ok(*located),
+            Self::Top | Self::Home(_) | Self::Way(_) => {
+                Err(ClientError::IsADirectory { what: path.to_string() })
+            }
+        }
+    }
+
+    /// The keys and the vault of the file or directory there.
+    pub(crate) fn opened(&self, path: &RemotePath) -> Result<(Secret, Arc<Vault>), ClientError> {
+        match self {
+            Self::Home(root) => Ok((Secret::Directory(Arc::clone(root)), Arc::clone(&root.vault))),
+            Self::Name(located) => {
+                let found = located.current().ok_or_else(|| ClientError::not_found(path))?;
+                Ok((found.secret.clone(), Arc::clone(&found.vault)))
+            }
+            Self::Top | Self::Way(_) => {
+                Err(ClientError::Denied { what: format!("{path} is not shared with you") })
+            }
+        }
+    }
+}
+
 /// A name in a directory that exists.
 pub(crate) struct Located {
     pub(crate) parent: Arc<Directory>,
@@ -54,10 +81,9 @@ pub(crate) struct Located {
 }
 
 impl Located {
-    /// Whether keys have to be renewed before something is sealed here.
-    pub(crate) fn is_exposed(&self) -> bool {
-        let live = self.found.as_ref().filter(|found| found.is_live());
-        self.parent.is_exposed || live.is_some_and(|found| found.is_exposed)
+    /// The live entry under the name.
+    pub(crate) fn current(&self) -> Option<&Found> {
+        self.found.as_ref().filter(|found| found.is_live())
     }
 
     /// What stands under the name, if it is live.
@@ -88,7 +114,7 @@ impl Session {
         path: &RemotePath,
         want: pb::Want,
     ) -> Result<Place, ClientError> {
-        match (self.start_for(path, want, false).await?, path.names().last()) {
+        match (self.start_for(path, want).await?, path.names().last()) {
             ((Place::Home(root), depth), Some(last)) if depth < path.names().len() => {
                 let (parent, found) = self.walk(root, path, depth, want).await?;
                 Ok(Place::Name(Box::new(Located { parent, name: last.clone(), found })))
@@ -99,91 +125,19 @@ impl Session {
 
     /// From where a path is followed, and how many of its names lead there.
     pub(crate) async fn start(&self, path: &RemotePath) -> Result<(Place, usize), ClientError> {
-        self.start_for(path, nothing(), false).await
+        self.start_for(path, nothing()).await
     }
 
-    /// With `from_above` the way leads through the directory that the last name is in, where the user may look into that.
     async fn start_for(
         &self,
         path: &RemotePath,
         want: pb::Want,
-        from_above: bool,
     ) -> Result<(Place, usize), ClientError> {
         let Some(home) = path.home() else { return Ok((Place::Top, 0)) };
         if home == self.name() {
             return Ok((Place::Home(Arc::clone(self.own_home())), 0));
         }
-        let names = path.names();
-        let is_asked_for = names.first().is_some_and(|name| name.as_str() == MESSAGES);
-        let mut roots = self.shared_roots().await?;
-        let leads_there = |root: &SharedRoot| {
-            let theirs = root.path.names();
-            root.owner == *home
-                && (is_asked_for || !root.has_messages())
-                && (names.starts_with(theirs) || theirs.starts_with(names))
-        };
-        if !roots.iter().any(leads_there) {
-            // It may have been shared just now.
-            self.forget_shares();
-            roots = self.shared_roots().await?;
-        }
-        // In a home stands also what everybody may read.
-        if names.is_empty() || !roots.iter().any(leads_there) {
-            let public = self.listed_public_roots().await?;
-            let others = public.iter().filter(|root| roots.iter().all(|it| it.path != root.path));
-            roots = Arc::new(roots.iter().chain(others).cloned().collect());
-        }
-        let of_home = || {
-            let of_home = roots.iter().filter(|root| root.owner == *home);
-            of_home.filter(|root| is_asked_for || !root.has_messages())
-        };
-        let leads = |root: &&SharedRoot| names.starts_with(root.path.names());
-        let nearest = |roots: &mut dyn Iterator<Item = &'_ SharedRoot>| {
-            roots.max_by_key(|root| root.path.names().len()).cloned()
-        };
-        let is_above = |root: &&SharedRoot| root.path.names().len() < names.len();
-        let above = from_above.then(|| nearest(&mut of_home().filter(leads).filter(is_above)));
-        // The nearest one has the latest keys.
-        if let Some(root) = &above.flatten().or_else(|| nearest(&mut of_home().filter(leads))) {
-            let depth = root.path.names().len();
-            return match (&root.secret, names.last()) {
-                (Secret::Directory(directory), _) => {
-                    Ok((Place::Home(Arc::clone(directory)), depth))
-                }
-                (_, Some(name)) if depth == names.len() => {
-                    let located = self.shared_file(root, name, want).await?;
-                    Ok((Place::Name(Box::new(located)), depth))
-                }
-                _ => Err(ClientError::NotADirectory { what: root.path.to_string() }),
-            };
-        }
-        let next = |root: &SharedRoot| {
-            let rest = root.path.names().strip_prefix(names)?;
-            rest.first().cloned()
-        };
-        let below: BTreeSet<FileName> = of_home().filter_map(next).collect();
-        if below.is_empty() {
-            return Err(ClientError::Denied {
-                what: format!("{path} is not shared with {}, whose home is /{0}", self.name()),
-            });
-        }
-        Ok((Place::Way(below), names.len()))
-    }
-
-    /// What is shared by itself may lie in something that is shared too, where it can be renamed and removed.
-    async fn locate_from_above(
-        &self,
-        path: &RemotePath,
-        want: pb::Want,
-    ) -> Result<Option<Located>, ClientError> {
-        let Some(name) = path.names().last() else { return Ok(None) };
-        match self.start_for(path, want, true).await? {
-            (Place::Home(root), depth) if depth < path.names().len() => {
-                let (parent, found) = self.walk(root, path, depth, want).await?;
-                Ok(Some(Located { parent, name: name.clone(), found }))
-            }
-            _ => Ok(None),
-        }
+        Box::pin(self.start_in_share(path, want)).await
     }
 
     /// Finds a name that must lie below a home.
@@ -192,25 +146,7 @@ impl Session {
         path: &RemotePath,
         want: pb::Want,
     ) -> Result<Located, ClientError> {
-        let from_above = match self.locate_from_above(path, want).await {
-            // As in `place`.
-            Err(ClientError::Conflict { .. }) => {
-                self.forget_shares();
-                self.locate_from_above(path, want).await
-            }
-            // A directory in between is restricted, but what lies in it may be shared by itself.
-            Err(ClientError::Denied { .. }) => Ok(None),
-            located => located,
-        };
-        if let Some(located) = from_above? {
-            return Ok(located);
-        }
-        match self.place(path, want).await? {
-            Place::Name(located) => Ok(*located),
-            Place::Top | Place::Home(_) | Place::Way(_) => {
-                Err(ClientError::IsADirectory { what: path.to_string() })
-            }
-        }
+        self.place(path, want).await?.named(path)
     }
 
     /// Finds a directory that must exist.
@@ -251,25 +187,16 @@ impl Session {
             let guess = self.guess(&at, &names[done..]);
             let complete = done + guess.tags.len() == names.len();
             let wanted = if complete { want } else { nothing() };
-            let mut reading =
-                self.questions().ask(walk_query(at.inode, &guess.tags, wanted, self.at())).await?;
-            let answer = reading.answers.pop().ok_or(ClientError::Stopped)?;
-            let steps = walked(answer, self.at())?;
-            if steps.len() > guess.tags.len() {
-                return Err(ClientError::tampered("more steps than names"));
-            }
-            let mut steps = steps.into_iter();
-            for (number, tag) in guess.tags.iter().enumerate() {
+            let mut steps =
+                self.follow_tags(&at, &guess.tags, &guess.directories, wanted).await?.into_iter();
+            for number in 0..guess.tags.len() {
                 let last = done + 1 == names.len();
-                let Some(step) = steps.next() else {
+                let Some((parent, found)) = steps.next() else {
                     return if last { Ok((at, None)) } else { Err(missing(path, done)) };
                 };
-                let (proven, revision) = (&reading.proven, self.read_at(reading.revision));
-                let found =
-                    self.connection().open_found(&at, Some(*tag), proven, step, revision)?;
                 if last {
                     self.remember(&found);
-                    return Ok((at, Some(found)));
+                    return Ok((parent, Some(found)));
                 }
                 if !found.is_live() {
                     return Err(missing(path, done));
@@ -322,4 +249,9 @@ fn above(path: &RemotePath, last: usize) -> String {
 
 fn missing(path: &RemotePath, at: usize) -> ClientError {
     ClientError::not_found(above(path, at))
+}
+
+/// The path of a name in a directory.
+pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
+    directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
 }

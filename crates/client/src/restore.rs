@@ -3,33 +3,35 @@
 
 use std::sync::Arc;
 
-use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
-use coffer_model::op::{Base, Change, HeadChange, Op, Rejection};
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
-use coffer_proto::v1::query::Query;
+use coffer_model::op::{Base, Change, HeadChange, Op};
 
 use crate::change::PlannedOp;
 use crate::content::{Content, FileReader};
 use crate::error::ClientError;
-use crate::history::{Which, tombstone};
-use crate::names::{self, check_etag, looks_again, required};
+use crate::history::{How, Period, Which};
+use crate::names::{self, check_etag, required};
 use crate::node::{Directory, Found};
 use crate::options::PutOptions;
 use crate::past::{Moment, as_of, history_since};
 use crate::progress::Silent;
-use crate::read::id_bytes;
-use crate::relink::Relinked;
-use crate::resolve::{Located, attrs_and_head};
+use crate::relink::{AccessEffect, Target};
+use crate::resolve::{attrs_and_head, nothing};
 use crate::session::{Session, Stat};
 use crate::source::Source;
-use crate::vault::Vault;
 use crate::verify::Checked;
-use crate::whereabouts::Whereabouts;
 
-/// What is to be brought back.
+/// A file or directory that was restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// Its state now.
+    pub stat: Stat,
+    /// Who lost or regained access.
+    pub access: Vec<AccessEffect>,
+}
+
+/// What is to be restored.
 struct Item {
     /// The directory it was in.
     parent: Arc<Directory>,
@@ -47,30 +49,27 @@ pub(crate) async fn restore(
     which: Which,
     to: &RemotePath,
     if_etag: Option<&str>,
-) -> Result<Stat, ClientError> {
-    let mut attempts = session.attempts(to.to_string());
-    loop {
-        let item = session.item(path, which).await?;
-        match session.put_back(&item, to, if_etag).await? {
-            Ok(()) => {
-                session.save_marks_if_due().await?;
-                return session.stat(to).await;
-            }
-            Err(rejection) if looks_again(&rejection) || rejection == Rejection::NotFound => {
-                session.look_again(&mut attempts, &rejection, to).await?;
-            }
-            Err(rejection) => return Err(ClientError::rejected(rejection, &to.to_string())),
-        }
-    }
+) -> Result<Restored, ClientError> {
+    let item = Box::pin(session.item(path, which)).await?;
+    let access = Box::pin(session.put_back(&item, to, if_etag)).await?;
+    session.save_marks_if_due().await?;
+    Ok(Restored { stat: session.stat(to).await?, access })
 }
 
 /// Brings back what was removed under a name; where its directory was removed, or is another one now, from there.
-pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+pub(crate) async fn undelete(
+    session: &Session,
+    path: &RemotePath,
+) -> Result<Vec<AccessEffect>, ClientError> {
     match history_since(session).await {
         // A cluster of a release that keeps no history, or one that is getting ready for it.
-        Ok(0) | Err(ClientError::OtherRelease) => names::undelete(session, path).await,
+        Ok(0) | Err(ClientError::OtherRelease) => {
+            names::undelete(session, path).await.map(|()| Vec::new())
+        }
         // Not in the place of what somebody makes there meanwhile.
-        Ok(_) => restore(session, path, Which::Last, path, Some("")).await.map(|_| ()),
+        Ok(_) => restore(session, path, Which::Last, path, Some(""))
+            .await
+            .map(|restored| restored.access),
         Err(error) => Err(error),
     }
 }
@@ -83,7 +82,7 @@ impl Session {
         };
         Ok(match which {
             Which::Last => {
-                let period = self.periods(path).await?.into_iter().next();
+                let period = self.periods_with_trash(path).await?.into_iter().next();
                 let period = period.ok_or_else(|| ClientError::not_found(path))?;
                 if period.gone.is_none() {
                     return Err(ClientError::Exists { what: path.to_string() });
@@ -98,6 +97,21 @@ impl Session {
                 Item { parent: period.parent, found: period.found, version, shown }
             }
             Which::Revision(revision) => {
+                // The trash names a row by its present path and the revision at which it was removed.
+                let is_row = |period: &Period| {
+                    period.to == Some(revision)
+                        && period
+                            .gone
+                            .is_some_and(|gone| matches!(gone.how, How::Removed | How::Replaced))
+                };
+                let row = match self.periods_with_trash(path).await {
+                    Err(ClientError::NotFound { .. }) => None,
+                    periods => periods?.into_iter().rfind(is_row),
+                };
+                if let Some(period) = row {
+                    let version = self.last_version(&period).await?;
+                    return Ok(Item { parent: period.parent, found: period.found, version, shown });
+                }
                 let then = match revision < history_since(self).await? {
                     true => Err(ClientError::not_found(path)),
                     false => self.found_at(path, revision).await,
@@ -129,82 +143,76 @@ impl Session {
         Ok((Arc::clone(&located.parent), located.live(path)?))
     }
 
+    /// Links the item under `to` unless it is there, then makes its version the current one.
     async fn put_back(
         &self,
         item: &Item,
         to: &RemotePath,
-        if_etag: Option<&str>,
-    ) -> Result<Result<(), Rejection>, ClientError> {
-        let located = match self.locate(to, attrs_and_head()).await {
-            Err(ClientError::NotFound { .. }) => {
-                let (above, _) = to.split().ok_or_else(|| ClientError::not_found(to))?;
-                self.mkdir(&above, true).await?;
-                self.locate(to, attrs_and_head()).await?
-            }
-            located => located?,
+        mut if_etag: Option<&str>,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        // A version that cannot be read fails before anything is changed.
+        let wanted = match item.version {
+            Some(version) => Some(self.version_leaf(item, version).await?),
+            None => None,
         };
-        let current = located.found.as_ref().filter(|found| found.is_live());
-        check_etag(if_etag, current, to)?;
-        let inode = item.found.inode();
-        // A file that gets another version meanwhile is not replaced by who has named this one.
-        let required = if_etag.and_then(|_| current.and_then(required));
-        let (mut ops, mut undo) = (Vec::new(), None);
-        if current.is_none_or(|current| current.inode() != inode) {
-            let whereabouts = self.whereabouts(&item.found).await?;
-            if matches!(whereabouts, Whereabouts::Live(..)) {
-                self.copy_back(item, to, if_etag).await?;
-                return Ok(Ok(()));
-            }
-            (ops, undo) = self.link_again(item, &located, whereabouts)?;
+        if let (Err(ClientError::NotFound { .. }), Some((parent, _))) =
+            (self.locate(to, nothing()).await, to.split())
+        {
+            self.mkdir(&parent, true).await?;
         }
-        if let Some(wanted) = item.version {
-            let now = self.version_leaf(item, 0).await?;
-            let then = self.version_leaf(item, wanted).await?;
-            if now.leaf.version != wanted {
-                let sealed = vec![then.payload.to_vec()];
-                ops.push(restoring(&item.found.vault, inode, &then, &now, sealed));
-            }
+        let (mut attempts, mut linked) = (self.attempts(to.to_string()), None);
+        loop {
+            let located = self.locate_to_link(to, attrs_and_head()).await?;
+            check_etag(if_etag, located.current(), to)?;
+            let rejection = match located
+                .current()
+                .filter(|found| found.inode() == item.found.inode())
+            {
+                Some(found) => {
+                    let differs = wanted
+                        .as_ref()
+                        .zip(found.head.as_ref())
+                        .filter(|(then, now)| then.leaf.version != now.leaf.version);
+                    let Some((then, now)) = differs else { break };
+                    match self.changes()?.apply(restoring(found, then, now)).await? {
+                        Ok(_) => break,
+                        Err(rejection) => rejection,
+                    }
+                }
+                // Another user took it away again.
+                None if linked.is_some() => break,
+                None if item.parent.is_out_of_reach() => {
+                    return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
+                }
+                None => {
+                    let source = self.current(&item.parent, &item.found).await?;
+                    if source.live_in.is_some() {
+                        return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
+                    }
+                    names::is_within_reach(&located.parent, to)?;
+                    let guards =
+                        if_etag.and(located.current()).and_then(required).into_iter().collect();
+                    match self
+                        .link_displacing(&source, Target { path: to, located: &located }, guards)
+                        .await?
+                    {
+                        Ok(effects) => {
+                            let version = |head: &Option<Checked<HeadLeaf>>| {
+                                head.as_ref().map(|head| head.leaf.version)
+                            };
+                            if wanted.is_none() || version(&wanted) == version(&source.found.head) {
+                                return Ok(effects);
+                            }
+                            (linked, if_etag) = (Some(effects), None);
+                            continue;
+                        }
+                        Err(rejection) => rejection,
+                    }
+                }
+            };
+            self.retry(&mut attempts, rejection, to).await?;
         }
-        if ops.is_empty() {
-            return Ok(Ok(()));
-        }
-        ops.splice(0..0, required);
-        let outcome = self.apply_guarded(ops).await?.map(|_| ());
-        if let (Err(_), Some(undo)) = (&outcome, undo) {
-            // Refused too, as a conflict, if what was there has not been removed.
-            self.changes()?.apply(undo).await?.ok();
-        }
-        Ok(outcome)
-    }
-
-    /// Ops that give a name to something that has none to be seen under, in place of what is there now; and the op that
-    /// brings that back, should the name not be given.
-    fn link_again(
-        &self,
-        item: &Item,
-        located: &Located,
-        whereabouts: Whereabouts,
-    ) -> Result<(Vec<PlannedOp>, Option<PlannedOp>), ClientError> {
-        let Located { parent, name, found } = located;
-        let (mut ops, mut expected) = (Vec::new(), found.as_ref().map(|found| found.hash));
-        let mut undo = None;
-        if let Some(found) = found.as_ref().filter(|found| found.is_live()) {
-            let (leaf, hash) = tombstone(&self.connection().cluster, found);
-            let entry = Change { key: found.key, expected, leaf };
-            let op = Op::Remove { entry, only_empty: false };
-            ops.push(PlannedOp::within(&parent.vault, op, Vec::new()));
-            expected = Some(hash);
-            let entry = Change { key: found.key, expected, leaf: found.entry.clone() };
-            undo = Some(PlannedOp::within(&parent.vault, Op::Undelete { entry }, Vec::new()));
-        }
-        let from = match whereabouts {
-            Whereabouts::Removed(name) => Some((name.0, name.1.leaf, name.1.hash)),
-            Whereabouts::Trash | Whereabouts::Live(..) => None,
-        };
-        let (was_in, was) = (&*item.parent, &item.found);
-        let relinked = Relinked { was_in, was, from, is_exposed: was.is_exposed };
-        ops.push(self.relink_op(relinked, parent, name, expected)?);
-        Ok((ops, undo))
+        Ok(linked.unwrap_or_default())
     }
 
     /// A file that lives on elsewhere stays there; here comes a copy.
@@ -242,38 +250,23 @@ impl Session {
         item: &Item,
         version: u64,
     ) -> Result<Checked<HeadLeaf>, ClientError> {
-        let found = &item.found;
-        let (inode, from_slot, to_slot) = (id_bytes(found.inode()), 0, 0);
-        let query = Query::Content(pb::ContentQuery { inode, version, from_slot, to_slot });
-        let mut reading = self.questions().ask(query).await?;
-        let Some(Answer::Content(answer)) = reading.answers.pop() else {
-            return Err(ClientError::tampered("another answer than was asked for"));
-        };
-        let missing = || ClientError::not_found(&item.shown);
-        let leaf = answer.head.ok_or_else(missing)?;
-        let verifier = &self.connection().verifier;
-        let head = verifier.head(&reading.proven, &leaf, found.inode(), &found.vault)?;
-        if version > 0 && head.leaf.version != version {
-            return Err(ClientError::tampered("another version than was asked for"));
-        }
-        Ok(head)
+        let head = self.head_of(item.found.inode(), &item.found.vault, version, 0).await?;
+        head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.shown))
     }
 }
 
-/// The op that makes an older version of a file its next one. Nothing is sealed anew.
+/// The op that makes an older version of a file its next one. Nothing is encrypted again.
 pub(crate) fn restoring(
-    vault: &Vault,
-    inode: InodeId,
+    file: &Found,
     then: &Checked<HeadLeaf>,
     now: &Checked<HeadLeaf>,
-    sealed: Vec<Vec<u8>>,
 ) -> PlannedOp {
     let restored = then.leaf.version;
     let leaf = HeadLeaf { version: now.leaf.version + 1, restored, ..then.leaf.clone() };
     let head = HeadChange {
-        change: Change { key: inode, expected: Some(now.hash), leaf },
+        change: Change { key: file.inode(), expected: Some(now.hash), leaf },
         base: Base::Version(restored),
         receipts_until: None,
     };
-    PlannedOp::within(vault, Op::Commit { head, attrs: None }, sealed)
+    PlannedOp::within(&file.vault, Op::Commit { head, attrs: None }, vec![then.payload.to_vec()])
 }

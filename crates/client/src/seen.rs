@@ -196,22 +196,23 @@ impl Seen {
         Ok(())
     }
 
-    /// The same for the epoch of a vault.
+    /// The same for the key epoch of a vault. Within an epoch, a revocation comes after every other record.
     pub(crate) fn check_epoch(
         &self,
         vault: InodeId,
-        epoch: u32,
+        (epoch, is_revocation): (u32, bool),
         revision: u64,
     ) -> Result<(), ClientError> {
-        // A file that is a vault has versions too.
-        let mark = Hash::of("coffer/v1/client/vault", vault.as_bytes());
-        let mark = mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id));
-        self.check_head(mark, u64::from(epoch), revision).map_err(|error| match error {
-            ClientError::RolledBack { .. } => ClientError::RolledBack {
-                what: format!("epoch {epoch} of an access list of which a later one was seen"),
-            },
-            error => error,
-        })
+        let check = |domain, value| {
+            // A file that is a vault has versions too.
+            let mark = Hash::of(domain, vault.as_bytes());
+            let mark = mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id));
+            self.check_head(mark, value, revision).map_err(|_| ClientError::RolledBack {
+                what: format!("an access list of epoch {epoch} that is known to be replaced"),
+            })
+        };
+        check("coffer/v1/client/vault", u64::from(epoch))?;
+        check("coffer/v1/client/revocation", 2 * u64::from(epoch) + u64::from(is_revocation))
     }
 
     /// Remembers a version that stands at `revision`, or a later one.

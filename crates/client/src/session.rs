@@ -28,8 +28,9 @@ use crate::options::{GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions
 use crate::past::Moment;
 use crate::progress::{Progress, Report, TreeReport};
 use crate::published::{PublishOptions, Published};
+use crate::relink::AccessEffect;
 use crate::restore_tree::{SetBack, SetBackMode};
-use crate::sharing::{AccessChange, AccessGrant, SharedItem};
+use crate::sharing::SharedItem;
 use crate::source::PieceStream;
 use crate::state::SessionState;
 use crate::state_dir::StateDir;
@@ -40,7 +41,7 @@ use crate::usage::HomeUsage;
 use crate::walk::{TreeWalk, Visit};
 use crate::{
     append, check, download, edit, find, get_tree, groups, history, messages, names, past, people,
-    published, put_tree, restore, restore_tree, sharing, sync, trash, upload, usage, walk, whose,
+    published, put_tree, restore, restore_tree, sync, trash, upload, usage, walk, whose,
 };
 
 /// A logged-in user. Clones share everything.
@@ -133,9 +134,11 @@ impl Session {
     /// command does it once more at its end.
     pub async fn save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(&self.shared.connection);
-        tokio::task::spawn_blocking(move || connection.seen.save())
-            .await
-            .map_err(|_| ClientError::Stopped)?
+        tokio::task::spawn_blocking(move || {
+            connection.seen.save().map(|()| connection.verifier.checkpoints.save())
+        })
+        .await
+        .map_err(|_| ClientError::Stopped)?
     }
 
     // -- The past -----------------------------------------------------------------------------------
@@ -173,7 +176,7 @@ impl Session {
         which: Which,
         to: &RemotePath,
     ) -> Result<Stat, ClientError> {
-        restore::restore(self, path, which, to, None).await
+        restore::restore(self, path, which, to, None).await.map(|restored| restored.stat)
     }
 
     /// As [`Self::restore`], only in the place of what was seen there; an empty name: of nothing.
@@ -183,7 +186,7 @@ impl Session {
         which: Which,
         to: &RemotePath,
         if_etag: Option<&str>,
-    ) -> Result<Stat, ClientError> {
+    ) -> Result<restore::Restored, ClientError> {
         restore::restore(self, path, which, to, if_etag).await
     }
 
@@ -200,21 +203,6 @@ impl Session {
 
     // -- Sharing -------------------------------------------------------------------------------------
 
-    /// Gives somebody access to a file or directory, or takes it back. What is sealed afterwards cannot be opened by whoever is
-    /// not on the list any more.
-    pub async fn change_access(
-        &self,
-        path: &RemotePath,
-        change: &AccessChange,
-    ) -> Result<(), ClientError> {
-        sharing::change_access(self, path, change).await
-    }
-
-    /// Who has access to a path, and by which list.
-    pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
-        sharing::access(self, path).await
-    }
-
     /// Makes a group with the user as its administrator. Where registration is not open, its name takes an invite.
     pub async fn create_group(
         &self,
@@ -225,11 +213,12 @@ impl Session {
     }
 
     /// Somebody joins or leaves a group. Who has left it can open nothing that is sealed for it afterwards.
+    /// After a removal, returns what the user can still open in its home.
     pub async fn change_group(
         &self,
         name: &UserName,
         change: &GroupChange,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Vec<SharedItem>, ClientError> {
         groups::change_group(self, name, change).await
     }
 
@@ -243,21 +232,6 @@ impl Session {
         groups::groups(self).await
     }
 
-    /// What others have shared with the user.
-    pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
-        sharing::shared(self).await
-    }
-
-    /// What the user has shared with others, and with whom.
-    pub async fn shared_by_me(&self) -> Result<Vec<(RemotePath, Vec<AccessGrant>)>, ClientError> {
-        sharing::shared_by(self).await
-    }
-
-    /// What somebody else has access to by a list of its own, of all that the user administers.
-    pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
-        sharing::shared_with(self, user).await
-    }
-
     /// The public key by which the user knows somebody: the one that this name had when they first met, or one that it has signed
     /// for since.
     pub async fn fingerprint(&self, user: &UserName) -> Result<PublicKey, ClientError> {
@@ -267,12 +241,6 @@ impl Session {
     /// Takes the key that the cluster names for somebody, though it is another one than before, and gives it.
     pub async fn accept_key(&self, user: &UserName) -> Result<PublicKey, ClientError> {
         people::accept(self, user).await
-    }
-
-    /// Renews the keys of all that the user shares or writes in, as far as somebody knows them who should not. Says how many
-    /// places could not be renewed.
-    pub async fn renew_shares(&self) -> Result<usize, ClientError> {
-        sharing::renew_shares(self).await
     }
 
     // -- Publishing, and messages ---------------------------------------------------------------------
@@ -604,7 +572,11 @@ impl Session {
 
     /// Moves what `from` names to the name `to`, in the place of a file or an empty directory that has
     /// it, as rename(2) does. Not into another home.
-    pub async fn rename(&self, from: &RemotePath, to: &RemotePath) -> Result<(), ClientError> {
+    pub async fn rename(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
         names::rename(self, from, to, &Guards::none()).await
     }
 
@@ -645,7 +617,7 @@ impl Session {
         from: &RemotePath,
         to: &RemotePath,
         guards: &Guards,
-    ) -> Result<(), ClientError> {
+    ) -> Result<Vec<AccessEffect>, ClientError> {
         names::rename(self, from, to, guards).await
     }
 
@@ -665,7 +637,7 @@ impl Session {
     }
 
     /// Brings back what was removed under a name.
-    pub async fn undelete(&self, path: &RemotePath) -> Result<(), ClientError> {
+    pub async fn undelete(&self, path: &RemotePath) -> Result<Vec<AccessEffect>, ClientError> {
         restore::undelete(self, path).await
     }
 

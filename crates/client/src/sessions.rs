@@ -11,13 +11,10 @@ use coffer_model::object::{Leaf, LeafHash, Object, SessionLeaf};
 use coffer_model::op::{Change, Op};
 use coffer_model::session::{CertificateHash, SESSION_MS_MAX, SignedCertificate};
 use coffer_proto::QUERIES_PER_READ;
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
 
 use crate::change::PlannedOp;
 use crate::clock::own_ms;
 use crate::error::ClientError;
-use crate::read::object_query;
 use crate::session::Session;
 
 /// What begins and ends sessions in the audit log.
@@ -67,21 +64,13 @@ impl Session {
         let ids: Vec<CertificateHash> = opened.keys().copied().collect();
         let mut open = Vec::new();
         for some in ids.chunks(QUERIES_PER_READ) {
-            let queries = some.iter().map(|id| object_query(&Object::Session(*id))).collect();
-            let reading = self.connection().read(queries).await?;
-            for (id, answer) in some.iter().zip(&reading.answers) {
-                // An answer without a leaf is about a session that there is not.
-                let Answer::Object(pb::ObjectAnswer { leaf: Some(leaf) }) = answer else {
-                    continue;
-                };
-                let op = reading.proven.op(leaf)?;
-                let Leaf::Session(SessionLeaf { certificate, closed }) =
-                    op.leaf(&Object::Session(*id))?.leaf
-                else {
-                    return Err(ClientError::tampered("another object than a session"));
-                };
+            let leaves =
+                futures_util::future::try_join_all(some.iter().map(|id| self.session_leaf(*id)))
+                    .await?;
+            for (id, leaf) in some.iter().zip(leaves) {
+                let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
                 let content = &certificate.certificate;
-                let is_own = content.principal == self.principal() && content.hash() == *id;
+                let is_own = content.principal == self.principal();
                 if !is_own || closed || content.expires <= self.connection().clock.now() {
                     continue;
                 }

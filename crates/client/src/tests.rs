@@ -430,6 +430,7 @@ async fn put_late(
 ) -> Result<Committed, ClientError> {
     let tally = Tally::default();
     let content = NewContent {
+        seed: None,
         kind: Kind::File,
         source,
         mode: None,

@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use coffer_crypto::content::{Attrs, INLINE_BYTES_MAX, Mode, Xattrs};
 use coffer_crypto::keys::ChildSecret;
+use coffer_crypto::keys::DirectorySecret;
 use coffer_crypto::random::{random_bytes, write_id};
 use coffer_model::chunk::ChunkClass;
 use coffer_model::id::{ChunkId, InodeId, WriteId};
@@ -42,7 +43,7 @@ use crate::node::{Directory, FIRST_KEY, Found, Wrapped, seal_entry};
 use crate::options::PutOptions;
 use crate::progress::{Note, Progress, Report, Silent, Tally};
 use crate::promise::{Promise, due};
-use crate::read::{object_query, walk_query, walked};
+
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
 use crate::source::{PieceStream, Source};
@@ -85,11 +86,19 @@ pub(crate) struct NewContent<'a> {
     pub(crate) write: WriteId,
     /// Whether chunks of this write may be stored already.
     pub(crate) resumed: bool,
+    /// For a stream, which cannot be encrypted again: a new file's key and inode derive from this secret instead of the directory's,
+    /// so that they stay valid if a user is revoked during the upload.
+    pub(crate) seed: Option<Arc<DirectorySecret>>,
     pub(crate) tally: &'a Tally,
     pub(crate) progress: &'a dyn Progress,
 }
 
 impl NewContent<'_> {
+    /// The secret from which a new file's key and inode derive.
+    fn origin<'a>(&'a self, parent: &'a Directory) -> &'a DirectorySecret {
+        self.seed.as_deref().unwrap_or(&parent.secret)
+    }
+
     /// Whether it is put only in the place of what the caller has seen.
     fn is_guarded(&self) -> bool {
         self.if_version.is_some() || self.if_etag.is_some()
@@ -211,6 +220,8 @@ impl Session {
         progress.found(1, source.length().unwrap_or(0));
         let content = NewContent {
             kind,
+            seed: (!source.is_repeatable() && !resumed)
+                .then(|| Arc::new(DirectorySecret::generate())),
             source,
             mode: options.mode,
             xattrs: options.xattrs.as_deref().map(attributes_of).transpose()?,
@@ -254,6 +265,13 @@ impl Session {
         let (mut sealed_anew, mut is_elsewhere) = (false, false);
         let mut request = NamedRequest::of(content.named);
         loop {
+            if std::mem::take(&mut is_elsewhere)
+                || self.must_resolve(&target.parent, target.found.as_ref())
+            {
+                let located =
+                    self.locate_to_change(&remote_path(target.path)?, attrs_and_head()).await?;
+                (target.parent, target.found) = (located.parent, located.found);
+            }
             if let Some(done) = request.answered(self, target.path).await? {
                 return Ok(done);
             }
@@ -318,25 +336,21 @@ impl Session {
                         Err(error) => (uploaded, unsure) = (Some(current), Some(error)),
                     }
                 }
-                // Somebody has lost access meanwhile: it has to be sealed with other keys, under which all chunks are others.
-                Err(Rejection::AccessChanged | Rejection::KeysStale)
-                    if current.inline.is_some() || content.source.is_repeatable() =>
-                {
-                    uploaded = Some(current).filter(|current| current.inline.is_some());
-                    content.write = write_id();
-                    content.resumed = false;
+                // Access has changed. The content is encrypted again under the new key, unless it came from a stream.
+                Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
+                    if current.inline.is_some() || !content.source.is_repeatable() {
+                        uploaded = Some(current);
+                    } else {
+                        (content.write, content.resumed) = (write_id(), false);
+                    }
+                    self.retry(&mut attempts, rejection, &remote_path(target.path)?).await?;
                     is_elsewhere = true;
+                    continue;
                 }
                 Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
             }
             attempts.next_attempt().await.map_err(|lost| unsure.take().unwrap_or(lost))?;
-            if std::mem::take(&mut is_elsewhere) {
-                let located =
-                    self.locate_to_change(&remote_path(target.path)?, attrs_and_head()).await?;
-                (target.parent, target.found) = (located.parent, located.found);
-            } else {
-                target.found = self.look_up(&target.parent, target.name).await?;
-            }
+            target.found = self.look_up(&target.parent, target.name).await?;
         }
     }
 
@@ -364,42 +378,6 @@ impl Session {
         } else {
             Err(ClientError::Conflict { what: "this write was committed already".to_owned() })
         }
-    }
-
-    /// Looks a name up in a directory.
-    pub(crate) async fn look_up(
-        &self,
-        parent: &Directory,
-        name: &FileName,
-    ) -> Result<Option<Found>, ClientError> {
-        let mut found = self.look_up_all(parent, std::slice::from_ref(name)).await?;
-        found.pop().ok_or(ClientError::Stopped)
-    }
-
-    /// Looks up to 64 names up in a directory, with attributes and current versions.
-    pub(crate) async fn look_up_all(
-        &self,
-        parent: &Directory,
-        names: &[FileName],
-    ) -> Result<Vec<Option<Found>>, ClientError> {
-        if names.is_empty() {
-            return Ok(Vec::new());
-        }
-        let tags: Vec<_> = names.iter().map(|name| parent.secret.name_tag(name)).collect();
-        let queries =
-            tags.iter().map(|tag| walk_query(parent.inode, &[*tag], attrs_and_head(), self.at()));
-        let queries = queries.collect();
-        let reading = self.connection().read(queries).await?;
-        let mut found = Vec::with_capacity(names.len());
-        for (tag, answer) in tags.into_iter().zip(reading.answers) {
-            let step = walked(answer, self.at())?.pop();
-            let (proven, revision) = (&reading.proven, self.read_at(reading.revision));
-            let opened = step.map(|step| {
-                self.connection().open_found(parent, Some(tag), proven, step, revision)
-            });
-            found.push(opened.transpose()?);
-        }
-        Ok(found)
     }
 
     /// Stores the content under the goal's key, all of it, and stages all but the last part.
@@ -592,10 +570,7 @@ impl Session {
             return Ok(staging);
         }
         let key = StagedKey { inode: seal.inode, write: seal.write };
-        let reading = self.questions().ask(object_query(&Object::Staged(key))).await?;
-        let (proven, leaf) = reading.into_object()?;
-        if let Some(leaf) = leaf {
-            let staged = self.connection().verifier.staged(&proven, &leaf, key, &seal.vault)?;
+        if let Some(staged) = self.staged(key, &seal.vault).await? {
             let fits =
                 staged.leaf.class == seal.class && staged.leaf.directory == target.parent.inode;
             if !fits || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
@@ -645,18 +620,30 @@ impl Session {
         );
         let slot_bytes = changes.len() * SLOT_CHANGE_BYTES;
         content.tally.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
-        let stage = async |promise: &Promise| {
+        let (mut vault, mut is_renewed) = (Arc::clone(&seal.vault), false);
+        // The put may hold the queue of its own path.
+        let mut attempts = crate::conflict::ConflictQueues::default().attempts(target.path);
+        loop {
             let op = Op::Stage { staged: staged.clone(), base, receipts_until: promise.until() };
-            let planned = PlannedOp::within(&seal.vault, op, Vec::new());
-            self.changes()?.apply(planned.with_slots(changes.clone())).await
-        };
-        let mut outcome = stage(&promise).await?;
-        if outcome == Err(Rejection::ReceiptsExpired)
-            && self.renew(&mut promise, &changes, staging.found).await?
-        {
-            outcome = stage(&promise).await?;
+            let planned = PlannedOp::within(&vault, op, Vec::new());
+            match self.changes()?.apply(planned.with_slots(changes.clone())).await? {
+                Ok(_) => break,
+                Err(Rejection::ReceiptsExpired)
+                    if !is_renewed && self.renew(&mut promise, &changes, staging.found).await? =>
+                {
+                    is_renewed = true
+                }
+                Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
+                    let path = remote_path(target.path)?;
+                    self.retry(&mut attempts, rejection, &path).await?;
+                    let located = self.locate_to_change(&path, attrs_and_head()).await?;
+                    vault = Arc::clone(
+                        located.current().map_or(&located.parent.vault, |found| &found.vault),
+                    );
+                }
+                Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
+            }
         }
-        outcome.map_err(|rejection| ClientError::rejected(rejection, target.path))?;
         staging.leaf = Some(next);
         Ok(())
     }
@@ -672,7 +659,7 @@ impl Session {
         let cluster = self.connection().cluster;
         let refused = || ClientError::Conflict { what: target.path.to_owned() };
         let parent = &target.parent;
-        if uploaded.inode != parent.secret.inode_for(&content.write) {
+        if uploaded.inode != content.origin(parent).inode_for(&content.write) {
             return Err(refused());
         }
         let spare: FileName = format!(".coffer-{}", hex::encode(random_bytes::<8>()))
@@ -692,7 +679,7 @@ impl Session {
         );
         let to_key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(target.name) };
         let moved = EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
-        let secret = ChildSecret::File(parent.secret.file_key_for(&content.write));
+        let secret = ChildSecret::File(content.origin(parent).file_key_for(&content.write));
         let inode = (uploaded.inode, content.kind);
         let wrapped = Wrapped::Key(FIRST_KEY, &secret);
         let (leaf, sealed_name) = seal_entry(&cluster, parent, target.name, inode, &wrapped, 0);

@@ -86,7 +86,7 @@ mod tests {
         let hash = LeafHash::of(&user.owner.cluster, &object, None, &Leaf::User(user.leaf.clone()));
         let (leaf, payload) = (user.leaf.clone(), bytes::Bytes::new());
         Account {
-            user: Checked { leaf, hash, payload, author: user.owner.principal },
+            user: Checked { leaf, hash, payload, author: user.owner.principal, sequence: 0 },
             sealed: user.sealed.clone(),
             opened: user.sealed.open_with_recovery(&user.owner, &user.code).unwrap(),
             clock: LogClock::default(),

@@ -25,14 +25,15 @@ use crate::journal::Journal;
 use crate::listing::Remembered;
 use crate::node::{Directory, Found};
 use crate::people::People;
-use crate::read::Questions;
 use crate::seen::Seen;
 use crate::shares::Shares;
 use crate::sources::Sources;
 use crate::state::SessionState;
 use crate::state_dir::StateDir;
 use crate::transport::{Credentials, Transport};
-use crate::vault::Vault;
+use crate::verify::Checkpoints;
+use crate::verify::Questions;
+use crate::verify::Vault;
 use crate::verify::Verifier;
 
 /// The folder, below the user's own, of chunks for other machines.
@@ -56,7 +57,7 @@ pub(super) struct Shared {
     cores: Arc<Semaphore>,
     journal: Journal,
     shares: Shares,
-    people: People,
+    rotating: tokio::sync::Mutex<()>,
     sources: Arc<Sources>,
 }
 
@@ -88,12 +89,14 @@ impl Session {
         let vault = Arc::new(Vault::of_home(vault, vault_hash));
         let mut identities: Vec<_> = secrets.former.iter().map(|keys| keys.identity).collect();
         identities.push(identity);
-        let verifier = Verifier::new(cluster, principal, identities);
+        let mut verifier = Verifier::new(cluster, principal, identities);
         let (former_hpke, former_homes) =
             secrets.former.into_iter().map(|keys| (keys.hpke, keys.home)).unzip();
         verifier.trust_session(&certificate.certificate);
         verifier.admit_home(home);
         let user_dir = state_dir.of_user(&cluster, &name);
+        verifier.checkpoints =
+            Checkpoints::at(user_dir.as_ref().map(|dir| dir.join("checkpoints")));
         let people = user_dir.as_ref().map(|dir| dir.join("people"));
         let people = People::load(people, (&name, principal, identity), &secrets.pins)?;
         let connection = Arc::new(Connection {
@@ -107,6 +110,7 @@ impl Session {
             former_hpke,
             seen: Seen::load(user_dir.as_ref().map(|dir| dir.join("seen")))?,
             verifier,
+            people,
             proving: tokio::sync::Mutex::default(),
             groups: Mutex::default(),
         });
@@ -125,7 +129,7 @@ impl Session {
             certificate,
             directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
             cores: Arc::new(Semaphore::new(cores)),
-            people,
+            rotating: tokio::sync::Mutex::default(),
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
             shares: Shares::default(),
         };
@@ -169,7 +173,12 @@ impl Session {
     }
 
     pub(crate) fn people(&self) -> &People {
-        &self.shared.people
+        &self.connection().people
+    }
+
+    /// Held while a directory's key is rotated, so that concurrent writes do it once.
+    pub(crate) fn rotating(&self) -> &tokio::sync::Mutex<()> {
+        &self.shared.rotating
     }
 
     pub(crate) fn remembered_listings(&self) -> &Remembered {
@@ -200,11 +209,6 @@ impl Session {
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
         Self { at: Some(at), ..self.clone() }
-    }
-
-    /// The revision that an answer of `revision` is about.
-    pub(crate) fn read_at(&self, revision: u64) -> u64 {
-        self.at.unwrap_or(revision)
     }
 
     /// The attempts of one operation on what a path names.

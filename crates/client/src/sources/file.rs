@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::division::{Division, highest};
 use super::{Given, Peer, PeerId, Sources, lock};
 use crate::cache::ChunkCache;
-use crate::read::id_bytes;
+use crate::verify::id_bytes;
 
 /// Smaller files come from the servers: to ask who has one takes as long as to fetch it.
 pub(crate) const FILE_BYTES_MIN: u64 = 1 << 20;

@@ -13,7 +13,6 @@ use futures_util::stream::{self, StreamExt};
 
 use crate::error::ClientError;
 use crate::get_tree::{Filling, PAGE, WAITING_MAX, close};
-use crate::listing::Listing;
 use crate::local::{LocalDir, MODE_MASK};
 use crate::local_trash::{LocalTrash, TRASH};
 use crate::node::{Directory, Found};
@@ -26,6 +25,7 @@ use crate::sync::{
     needs_reading, verdict,
 };
 use crate::upload::blocking;
+use crate::verify::Listing;
 
 /// A remote directory that is being walked.
 struct Frame {

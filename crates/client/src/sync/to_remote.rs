@@ -12,7 +12,6 @@ use coffer_model::object::Kind;
 use futures_util::stream::{self, StreamExt};
 
 use crate::error::ClientError;
-use crate::listing::Listing;
 use crate::local_trash::TRASH;
 use crate::node::{Directory, Found};
 use crate::options::PutTreeOptions;
@@ -25,6 +24,7 @@ use crate::sync::{
     needs_reading, verdict,
 };
 use crate::upload::{blocking, mtime_ns};
+use crate::verify::Listing;
 
 /// Local names that are read, and put into order, at a time.
 const NAMES_PAGE: usize = 1024;

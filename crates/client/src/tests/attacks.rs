@@ -21,11 +21,11 @@ use super::{MIB, World, noise, path, put, read};
 use crate::contact::StateDir;
 use crate::error::ClientError;
 use crate::options::PutOptions;
-use crate::read::object_query;
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
 use crate::state::SessionFile;
 use crate::verify::Proven;
+use crate::verify::object_query;
 
 fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Tampered { .. }))

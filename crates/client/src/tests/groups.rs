@@ -7,18 +7,18 @@ use super::sharing::{People, names, write};
 use super::*;
 use crate::groups::GroupChange;
 use crate::sharing::AccessChange;
-use crate::vault::Vault;
+use crate::verify::Vault;
 
 fn user(name: &str) -> UserName {
     name.parse().unwrap()
 }
 
 async fn add(by: &Session, group: &str, name: &str, is_admin: bool) -> Result<(), ClientError> {
-    by.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await
+    by.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await.map(drop)
 }
 
 async fn remove(by: &Session, group: &str, name: &str) -> Result<(), ClientError> {
-    by.change_group(&user(group), &GroupChange::Remove { user: user(name) }).await
+    by.change_group(&user(group), &GroupChange::Remove { user: user(name) }).await.map(drop)
 }
 
 async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
@@ -125,7 +125,10 @@ async fn groups_contain_users() {
     ada.create_group(&user("team"), None).await.unwrap();
     ada.create_group(&user("other"), None).await.unwrap();
     assert!(matches!(add(ada, "team", "other", false).await, Err(ClientError::Invalid { .. })));
-    assert!(matches!(add(ada, "team", "nobody", false).await, Err(ClientError::NotFound { .. })));
+    assert!(matches!(
+        add(ada, "team", "nobody", false).await,
+        Err(ClientError::UnknownUser { .. })
+    ));
     assert!(matches!(add(ada, "bob", "ada", false).await, Err(ClientError::NotFound { .. })));
     assert!(matches!(remove(ada, "team", "bob").await, Err(ClientError::NotFound { .. })));
     let change = AccessChange::Give { user: user("bob"), role: Role::Reader, until: None };

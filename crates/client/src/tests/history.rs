@@ -281,8 +281,8 @@ async fn what_cannot_come_back_displaces_nothing() {
     session.restore(&f, Which::Version(1), &path("/ada/g")).await.unwrap();
     *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| {
         for answer in &mut answer.answers {
-            if let Some(pb::answer::Answer::Whereabouts(place)) = &mut answer.answer {
-                *place = pb::WhereaboutsAnswer::default();
+            if let Some(pb::answer::Answer::Path(place)) = &mut answer.answer {
+                (place.is_linked, place.is_live) = (false, false);
             }
         }
     }));
@@ -315,10 +315,10 @@ async fn guards_hold_when_a_name_is_used_again() {
     world.put("/ada/g", b"g").await;
     let (f, g) = (path("/ada/f"), path("/ada/g"));
     let guards = Guards { source: Some(stale.clone()), target: None };
-    assert!(is_conflict(&session.rename_if(&f, &path("/ada/h"), &guards).await));
+    assert!(is_conflict(&session.rename_if(&f, &path("/ada/h"), &guards).await.map(drop)));
     for target in [stale, String::new()] {
         let guards = Guards { source: None, target: Some(target) };
-        assert!(is_conflict(&session.rename_if(&g, &f, &guards).await));
+        assert!(is_conflict(&session.rename_if(&g, &f, &guards).await.map(drop)));
     }
     let now = seen("/ada/f").await.etag;
     let options = PutOptions { if_etag: now, ..standard };
@@ -417,7 +417,7 @@ async fn play(actions: Vec<Action>) {
             }
             Action::MakeDirectory(at) => session.mkdir(&path(&place(*at)), false).await,
             Action::Rename(from, to) => {
-                session.rename(&path(&place(*from)), &path(&place(*to))).await
+                session.rename(&path(&place(*from)), &path(&place(*to))).await.map(drop)
             }
             Action::Remove(at) => session.remove(&path(&place(*at)), true).await,
             Action::GoBack(when) => {

@@ -314,7 +314,7 @@ async fn mistakes_are_named() {
     let missing = ada.change_access(&f, &give("nobody")).await.unwrap_err();
     assert!(missing.to_string().contains("the user nobody does not exist"), "{missing}");
     let own = ada.change_access(&f, &give("ada")).await.unwrap_err();
-    assert!(own.to_string().contains("belongs to them already"), "{own}");
+    assert!(own.to_string().contains("already belongs to ada"), "{own}");
     let none = AccessChange::Take { user: "bob".parse().unwrap() };
     assert!(matches!(ada.change_access(&f, &none).await, Err(ClientError::NotFound { .. })));
     let home = ada.change_access(&path("/ada"), &give("bob")).await.unwrap_err();

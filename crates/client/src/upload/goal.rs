@@ -20,7 +20,7 @@ use crate::node::{
     FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, seal_attributes, seal_entry,
     seal_version_info,
 };
-use crate::vault::Vault;
+use crate::verify::Vault;
 
 /// The file that a put makes, or makes a new version of.
 pub(super) enum Goal {
@@ -47,7 +47,7 @@ impl Goal {
                 return Err(ClientError::NotFound { what: what() });
             }
             check_etag(content.if_etag.as_deref(), None, &target.path)?;
-            let inode = target.parent.secret.inode_for(&content.write);
+            let inode = content.origin(&target.parent).inode_for(&content.write);
             let former = target.found.as_ref().map(|found| found.hash);
             let versions_before = target.found.as_ref().map_or(0, Found::versions_so_far);
             return Ok(Self::New { inode, former, versions_before });
@@ -113,7 +113,7 @@ impl Goal {
     pub(super) fn file_key(&self, target: &Target<'_>, content: &NewContent<'_>) -> Arc<FileKeys> {
         match self {
             Self::New { .. } => {
-                Arc::new(FileKeys::new(target.parent.secret.file_key_for(&content.write)))
+                Arc::new(FileKeys::new(content.origin(&target.parent).file_key_for(&content.write)))
             }
             Self::Existing(existing) => Arc::clone(&existing.key),
         }
@@ -163,7 +163,8 @@ impl Goal {
                 let xattrs = content.xattrs.clone().unwrap_or_default();
                 let attrs = Attrs { xattrs, ..plain_attrs(mode, content.mtime_ns) };
                 let (attrs, sealed) = seal_attributes(&cluster, inode, object_key, &attrs, padding);
-                let secret = ChildSecret::File(target.parent.secret.file_key_for(&content.write));
+                let secret =
+                    ChildSecret::File(content.origin(&target.parent).file_key_for(&content.write));
                 let (entry, sealed_name) = seal_entry(
                     &cluster,
                     &target.parent,

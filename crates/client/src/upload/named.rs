@@ -1,14 +1,9 @@
 //! Puts with a name of the caller's. Members remember for an hour what became of a request, so whoever has lost the answer
 //! gets it again, whatever was written since.
 
-use coffer_model::bundle::Outcomes;
-use coffer_model::encoding::decode;
 use coffer_model::hash::Hash;
 use coffer_model::id::{RequestId, WriteId};
 use coffer_model::name::RemotePath;
-use coffer_proto::v1 as pb;
-use coffer_proto::v1::answer::Answer;
-use coffer_proto::v1::query::Query;
 
 use super::Committed;
 use crate::error::ClientError;
@@ -40,22 +35,17 @@ impl NamedRequest {
         path: &str,
     ) -> Result<Option<Committed>, ClientError> {
         while let Some(id) = self.id() {
-            let query = Query::Request(pb::RequestQuery { request: id.as_bytes().to_vec().into() });
-            let mut reading = match session.questions().ask(query).await {
+            let answer = match session.outcomes_of(id).await {
                 // A cluster of a release that does not remember.
                 Err(ClientError::OtherRelease) => {
                     self.name = None;
                     return Ok(None);
                 }
-                reading => reading?,
+                answer => answer?,
             };
-            let Some(Answer::Request(answer)) = reading.answers.pop() else {
-                return Err(ClientError::tampered("another answer than was asked for"));
-            };
-            let Some(outcomes) = answer.outcomes else { return Ok(None) };
-            let outcomes: Outcomes = decode("outcomes", &outcomes)?;
+            let Some((outcomes, revision)) = answer else { return Ok(None) };
             if outcomes.iter().all(Result::is_ok) {
-                return held(session, path, answer.revision).await.map(Some);
+                return held(session, path, revision).await.map(Some);
             }
             self.attempt += 1;
         }

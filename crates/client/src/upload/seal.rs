@@ -13,7 +13,7 @@ use crate::chunks::Sealed;
 use crate::error::ClientError;
 use crate::node::FileKeys;
 use crate::source::is_zero;
-use crate::vault::Vault;
+use crate::verify::Vault;
 
 /// What it takes to seal the slots of one write.
 pub(crate) struct Seal {

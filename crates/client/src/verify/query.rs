@@ -5,20 +5,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, NameTag};
-use coffer_model::object::{EntryKey, Object};
-use coffer_model::session::CertificateHash;
+use coffer_model::object::Object;
+
 use coffer_proto::QUERIES_PER_READ;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
 use coffer_proto::v1::query::Query;
 use futures_util::future::join_all;
 
+use super::proofs::Proven;
+use super::wrong_answer;
 use crate::batch::{Batcher, Limits, Weight};
 use crate::connection::Connection;
 use crate::error::ClientError;
-use crate::node::{Directory, Found, Secret, keys_of, open_keys, open_name};
-use crate::vault::Vault;
-use crate::verify::Proven;
 
 /// Answers whose authors are known; each leaf is checked as it is taken.
 pub(crate) struct Reading {
@@ -34,7 +33,7 @@ impl Reading {
     ) -> Result<(Arc<Proven>, Option<pb::ProvenLeaf>), ClientError> {
         match (self.answers.pop(), self.answers.is_empty()) {
             (Some(Answer::Object(answer)), true) => Ok((self.proven, answer.leaf)),
-            _ => Err(ClientError::tampered("another answer than was asked for")),
+            _ => Err(wrong_answer()),
         }
     }
 }
@@ -70,7 +69,7 @@ impl Questions {
     }
 
     /// Answers one question.
-    pub(crate) async fn ask(&self, query: Query) -> Result<Reading, ClientError> {
+    pub(super) async fn ask(&self, query: Query) -> Result<Reading, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: weight_of(&query) };
         self.0.answer(weight, query).await
     }
@@ -81,6 +80,8 @@ fn weight_of(query: &Query) -> usize {
         Query::Walk(pb::WalkQuery { want: Some(want), .. }) => {
             want.to_slot.saturating_sub(want.from_slot)
         }
+        // A path has several entries, with their vaults.
+        Query::Path(_) => return 4 * QUESTION_BYTES,
         Query::Content(content) => content.to_slot.saturating_sub(content.from_slot),
         Query::Walk(_)
         | Query::Object(_)
@@ -92,7 +93,6 @@ fn weight_of(query: &Query) -> usize {
         | Query::Vaults(_)
         | Query::Shared(_)
         | Query::Record(_)
-        | Query::Path(_)
         | Query::VaultsBelow(_)
         | Query::EarlierKeys(_)
         | Query::User(_) => 0,
@@ -126,7 +126,7 @@ impl Connection {
     /// Answers several questions at one revision.
     pub(crate) async fn read(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
         let reading = self.ask(queries).await?;
-        self.admit_authors(&reading.proven).await?;
+        self.admit_authors(&reading.proven.ops).await?;
         Ok(reading)
     }
 
@@ -146,6 +146,7 @@ impl Connection {
             .map_err(|status| ClientError::of_status(&status))?;
         let proven = self.verifier.prove(&response.proofs.unwrap_or_default())?;
         self.admit_revision(response.revision, min_revision, &response.position).await?;
+        proven.check_before(response.revision)?;
         self.clock.note(response.log_time_ms);
         let answers: Option<Vec<Answer>> =
             response.answers.into_iter().map(|answer| answer.answer).collect();
@@ -156,109 +157,6 @@ impl Connection {
             _ => Err(ClientError::tampered("more or fewer answers than questions")),
         }
     }
-
-    /// Fetches and checks what it takes to believe the authors of these ops, where that is new: the access records that they
-    /// relied on, and their sessions.
-    pub(crate) async fn admit_authors(&self, proven: &Proven) -> Result<(), ClientError> {
-        if !self.verifier.unknown_records(proven).is_empty() {
-            self.admit_records(proven).await?;
-        }
-        self.admit_sessions(proven).await
-    }
-
-    pub(crate) async fn admit_sessions(&self, proven: &Proven) -> Result<(), ClientError> {
-        let unknown: Vec<CertificateHash> =
-            self.verifier.unknown_sessions(proven).into_iter().collect();
-        for some in unknown.chunks(QUERIES_PER_READ) {
-            let queries = some.iter().map(|hash| object_query(&Object::Session(*hash))).collect();
-            let reading = self.ask(queries).await?;
-            for (hash, answer) in some.iter().zip(&reading.answers) {
-                let Answer::Object(pb::ObjectAnswer { leaf: Some(leaf) }) = answer else {
-                    return Err(ClientError::tampered("a session that signed is not there"));
-                };
-                if self.verifier.admit_session(*hash, &reading.proven, leaf).is_err() {
-                    // The author may have renewed their keys.
-                    self.prove_identities().await?;
-                    // Or be known only by a list that is still to be looked at. What such a session has signed is refused until
-                    // then.
-                    if let Err(error) = self.verifier.admit_session(*hash, &reading.proven, leaf) {
-                        tracing::debug!(%error, "a session is not known yet");
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks and opens one entry of an answer.
-    pub(crate) fn open_found(
-        &self,
-        directory: &Directory,
-        tag: Option<NameTag>,
-        proven: &Proven,
-        entry: pb::Entry,
-        revision: u64,
-    ) -> Result<Found, ClientError> {
-        let missing = || ClientError::tampered("an entry without its leaf");
-        let leaf = entry.entry.as_ref().ok_or_else(missing)?;
-        let ticket = match entry.shared_ticket {
-            0 => entry.ticket,
-            shared => proven.shared_ticket(shared)?,
-        };
-        let tag = match tag {
-            Some(tag) => tag,
-            None => proven.entry_tag(leaf, directory.inode)?,
-        };
-        let key = EntryKey { directory: directory.inode, tag };
-        let checked = self.verifier.entry(proven, leaf, key, &directory.vault)?;
-        let (inode, kind) = (checked.leaf.inode, checked.leaf.kind);
-        let name = open_name(&self.cluster, directory, key, &checked.leaf, &checked.payload)?;
-        let mut vault = Arc::clone(&directory.vault);
-        if checked.leaf.adopted_at > 0 {
-            // What was moved here may have been written by people who are not on the lists here.
-            vault = Vault::adopting(&vault, proven.sequence(leaf)?);
-        }
-        let is_root = checked.leaf.is_vault_root();
-        let (secret, is_exposed) = match entry.vault.filter(|_| is_root) {
-            Some(shared) => {
-                let (own, opened) = self.open_vault(proven, &shared, Some(&vault), revision)?;
-                vault = own;
-                let exposed = !vault.is_in_force();
-                let opened = opened.map(|keys| keys_of(inode, kind, keys, &vault, exposed));
-                (opened.transpose()?.unwrap_or(Secret::Closed), exposed)
-            }
-            None if is_root => (Secret::Closed, false),
-            None => {
-                let keys = &entry.former_keys;
-                let secret = open_keys(&self.cluster, directory, &checked.leaf, &vault, keys)?;
-                let is_stale = checked.leaf.generation < directory.generation;
-                (secret, directory.is_exposed || is_stale)
-            }
-        };
-        let attrs = entry.attrs.as_ref();
-        let attrs = attrs.map(|leaf| self.verifier.attrs(proven, leaf, inode, &vault));
-        let head = entry.head.as_ref();
-        let head = head.map(|leaf| self.verifier.head(proven, leaf, inode, &vault));
-        let head = head.transpose()?;
-        if let Some(head) = &head {
-            self.seen.check_head(inode, head.leaf.version, revision)?;
-        }
-        Ok(Found {
-            key,
-            hash: checked.hash,
-            author: checked.author,
-            entry: checked.leaf,
-            name,
-            secret,
-            vault,
-            is_exposed,
-            attrs: attrs.transpose()?,
-            head,
-            pages: entry.pages,
-            ticket,
-            versions_before: entry.versions_before,
-        })
-    }
 }
 
 /// A question about one object.
@@ -267,7 +165,7 @@ pub(crate) fn object_query(object: &Object) -> Query {
 }
 
 /// A question that follows names.
-pub(crate) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, at: u64) -> Query {
+pub(super) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, at: u64) -> Query {
     Query::Walk(pb::WalkQuery {
         directory: id_bytes(directory),
         tags: tags.iter().map(|tag| tag.as_bytes().to_vec().into()).collect(),
@@ -277,11 +175,11 @@ pub(crate) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, a
 }
 
 /// The steps of an answer to such a question. A server that does not know the past would show the present.
-pub(crate) fn walked(answer: Answer, at: u64) -> Result<Vec<pb::Entry>, ClientError> {
+pub(super) fn walked(answer: Answer, at: u64) -> Result<Vec<pb::Entry>, ClientError> {
     match answer {
         Answer::Walk(answer) if answer.at == at => Ok(answer.steps),
         Answer::Walk(_) => Err(ClientError::OtherRelease),
-        _ => Err(ClientError::tampered("another answer than was asked for")),
+        _ => Err(wrong_answer()),
     }
 }
 
