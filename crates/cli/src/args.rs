@@ -9,7 +9,7 @@ use crate::sizes;
 
 /// Encrypted, versioned file storage that you run yourself.
 ///
-/// Files are sealed and signed on this machine; no server can read, forge or silently lose them.
+/// Files and their names are encrypted and signed on this machine, and verified when they are read.
 /// Remote paths are absolute: /alice/docs/report.pdf.
 #[derive(Debug, Parser)]
 #[command(name = "coffer", version, after_help = EXIT_CODES)]

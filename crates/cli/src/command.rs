@@ -34,6 +34,7 @@ mod recover;
 mod register;
 mod restore;
 mod rm;
+mod rotate_keys;
 mod selected;
 mod sessions;
 mod share;
@@ -80,6 +81,7 @@ use self::recover::Recover;
 use self::register::Register;
 use self::restore::Restore;
 use self::rm::Rm;
+use self::rotate_keys::RotateKeys;
 use self::sessions::SessionCommand;
 use self::share::Share;
 use self::shared::Shared;
@@ -168,8 +170,10 @@ pub(crate) enum Command {
     Stat(Stat),
     /// Give a user or group access to a file or directory, with everything below it
     Share(Share),
-    /// Take access back
+    /// Revoke a user's access
     Unshare(Unshare),
+    /// Rotate the keys at and below a path; this protects later writes
+    RotateKeys(RotateKeys),
     /// Who can open a path, and why; or what somebody can open
     Access(Access),
     /// List what others have shared with you, or you with others
@@ -333,6 +337,7 @@ impl Command {
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,
+            Self::RotateKeys(args) => args.run(&console).await,
             Self::Access(args) => args.run(&console).await,
             Self::Shared(args) => args.run(&console).await,
             Self::Audit(command) => command.run(&console).await,

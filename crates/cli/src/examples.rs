@@ -51,6 +51,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     ("unshare", &["coffer unshare /alice/docs bob"]),
+    ("rotate-keys", &["coffer rotate-keys /alice/docs", "coffer rotate-keys /team"]),
     ("access", &["coffer access /alice/docs", "coffer access --user bob"]),
     ("shared", &["coffer shared"]),
     ("audit log", &["coffer audit log /alice/docs", "coffer audit log --denied"]),

@@ -3,11 +3,13 @@
 use anyhow::Result;
 use clap::Subcommand;
 use coffer_client::{GroupChange, GroupItem, GroupMember, Session};
-use coffer_model::name::{RemotePath, UserName};
+use coffer_model::name::UserName;
 use serde_json::{Value, json};
 
 use super::path::user;
 use super::register::invite_of;
+use super::shared::item_json;
+use super::unshare::REVOCATION_LIMIT;
 use crate::console::Console;
 use crate::output;
 
@@ -22,7 +24,7 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_name = "INVITE", env = "COFFER_INVITE", hide_env_values = true)]
         invite: Option<String>,
     },
-    /// Take users into a group, or change whether they administer it
+    /// Add users to a group, or change whether they administer it
     Add {
         /// The group
         group: String,
@@ -33,13 +35,18 @@ pub(crate) enum GroupCommand {
         #[arg(long)]
         admin: bool,
     },
-    /// Take users out of a group
+    /// Remove users from a group, and list the access that they keep in its home
     Remove {
         /// The group
         group: String,
         /// Who
         #[arg(required = true)]
         users: Vec<String>,
+    },
+    /// Leave a group
+    Leave {
+        /// The group
+        group: String,
     },
     /// List who is in a group
     Members {
@@ -73,18 +80,12 @@ impl GroupCommand {
             }
             Self::Remove { group, users } => {
                 change(console, session, group, users, |user| GroupChange::Remove { user }).await?;
-                for name in users {
-                    let left = session.shared_with(&user(name)?).await?;
-                    let home = RemotePath::of_home(user(group)?);
-                    for item in left.iter().filter(|item| home.contains(&item.path)) {
-                        output::remark(&format!("{name} is still on the list of {}", item.path));
-                    }
-                }
-                output::remark(
-                    "what they have fetched stays there, and what was stored before stays readable for them if a server \
-                     hands it out; what is stored from now on does not",
-                );
+                output::remark(REVOCATION_LIMIT);
                 Ok(())
+            }
+            Self::Leave { group } => {
+                let users = [session.name().to_string()];
+                change(console, session, group, &users, |user| GroupChange::Remove { user }).await
             }
             Self::Members { group } => {
                 let members = session.group_members(&user(group)?).await?;
@@ -119,14 +120,23 @@ async fn change(
     let group = user(group)?;
     // A mistyped name changes nothing.
     let users = users.iter().map(|name| user(name)).collect::<Result<Vec<_>, _>>()?;
+    let mut remaining = Vec::new();
     for user in users {
-        session.change_group(&group, &change(user)).await?;
+        for item in session.change_group(&group, &change(user.clone())).await? {
+            let (path, listed) = (&item.path, item.group.as_ref().unwrap_or(&user));
+            output::remark(&format!(
+                "{user} still has access in {path}; an admin revokes it with `coffer unshare {path} {listed}`"
+            ));
+            let mut row = item_json(&item);
+            row["user"] = user.as_str().into();
+            remaining.push(row);
+        }
     }
     let members = session.group_members(&group).await?;
     let list: Vec<Value> = members.iter().map(member_json).collect();
     let names: Vec<&str> = members.iter().map(|member| member.user.as_str()).collect();
     console.told(
-        &json!({ "group": group.as_str(), "members": list }),
+        &json!({ "group": group.as_str(), "members": list, "remaining_access": remaining }),
         &format!("{group}: {}", names.join(", ")),
     );
     Ok(())

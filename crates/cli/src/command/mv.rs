@@ -3,6 +3,7 @@
 use anyhow::Result;
 use serde_json::json;
 
+use super::access::report_effects;
 use super::many::each;
 use super::path::{beside_or_into, into_directory, path};
 use crate::console::Console;
@@ -24,8 +25,10 @@ impl Mv {
                 let one = async |source: &String| {
                     let from = path(source)?;
                     let to = beside_or_into(session, &from, &target).await?;
-                    session.rename(&from, &to).await?;
-                    console.noted(&json!({ "from": from.exact(), "path": to.exact() }));
+                    let access = report_effects(&session.rename(&from, &to).await?);
+                    console.noted(
+                        &json!({ "from": from.exact(), "path": to.exact(), "access": access }),
+                    );
                     Ok(())
                 };
                 each(&self.sources, one).await

@@ -4,10 +4,11 @@ use std::io::{IsTerminal as _, stdin};
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::{ClientError, Moment, Session, SetBack, SetBackMode, Which};
+use coffer_client::{ClientError, Moment, Restored, Session, SetBack, SetBackMode, Which};
 use coffer_model::name::RemotePath;
 use serde_json::json;
 
+use super::access::report_effects;
 use super::moment::At;
 use super::path::{beside_or_into, path};
 use super::sync::Shown;
@@ -66,8 +67,8 @@ impl Restore {
             None => None,
         };
         let Some(version) = self.version else {
-            match &to {
-                Some(to) => drop(session.restore(&remote, Which::Last, to).await?),
+            let effects = match &to {
+                Some(to) => session.restore_if(&remote, Which::Last, to, None).await?.access,
                 None => {
                     let back = session.undelete(&remote).await;
                     if matches!(back, Err(ClientError::Exists { .. })) {
@@ -75,26 +76,30 @@ impl Restore {
                             "`coffer versions {of}` lists what it has held; `--version` brings any of that back"
                         ));
                     }
-                    back?;
+                    back?
                 }
-            }
+            };
             let to = to.map_or_else(|| of.clone(), |to| to.to_string());
-            console.told(&json!({ "restored": to }), &format!("{to} is back"));
+            console.told(
+                &json!({ "restored": to, "access": report_effects(&effects) }),
+                &format!("{to} is back"),
+            );
             return Ok(());
         };
         let target = to.as_ref().unwrap_or(&remote);
         let takes_a_place = session.stat(target).await.is_ok_and(|stat| stat.version == 0);
-        let stat = session.restore(&remote, version, target).await?;
+        let Restored { stat, access } = session.restore_if(&remote, version, target, None).await?;
         let (to, now) = (to.as_ref().unwrap_or(&remote), stat.version);
         // Directories have no versions.
         let as_version = if now > 0 { format!(" as version {now}") } else { String::new() };
-        let (restored, text) = match version {
+        let (mut restored, text) = match version {
             Which::Version(number) => (
                 json!({ "version": now, "restored": number }),
                 format!("{to}: version {number} is back{as_version}"),
             ),
             _ => (json!({ "version": now }), format!("{to} is back{as_version}")),
         };
+        restored["access"] = report_effects(&access);
         console.told(&restored, &text);
         if takes_a_place {
             output::remark(&format!(
@@ -159,5 +164,6 @@ fn told(report: &SetBack, applied: bool) -> serde_json::Value {
         "deleted": report.deleted,
         "failed": report.failed,
         "revision_before": report.revision,
+        "access": report_effects(&report.access),
     })
 }

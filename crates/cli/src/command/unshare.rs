@@ -1,12 +1,15 @@
 //! `coffer unshare`
 
 use anyhow::Result;
-use coffer_client::AccessChange;
+use coffer_client::{AccessChange, ClientError};
 use serde_json::json;
 
 use super::path::{path, user};
 use crate::console::Console;
 use crate::output;
+
+/// What a revocation does not undo.
+pub(super) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded copies and the keys of earlier content cannot be revoked";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Unshare {
@@ -20,9 +23,18 @@ impl Unshare {
     pub(super) async fn run(self, console: &Console) -> Result<()> {
         let unshare = async |session: &coffer_client::Session| {
             let (path, user) = (path(&self.path)?, user(&self.user)?);
-            session.change_access(&path, &AccessChange::Take { user: user.clone() }).await?;
-            // Whoever took themselves off is told nothing more.
-            let list = session.access(&path).await.unwrap_or_default();
+            let changed =
+                session.change_access(&path, &AccessChange::Take { user: user.clone() }).await?;
+            if changed.is_orphaned {
+                output::remark(&format!(
+                    "{path} has no admin left; `coffer share {path} {user}` undoes this until its key is rotated"
+                ));
+            }
+            let list = match session.access(&path).await {
+                // The user has revoked their own access.
+                Err(ClientError::Denied { .. }) => Vec::new(),
+                list => list?,
+            };
             let mut still = list.iter().find(|grant| grant.user == user).cloned();
             for group in list.iter().filter(|grant| grant.is_group) {
                 let members = session.group_members(&group.user).await?;
@@ -47,10 +59,7 @@ impl Unshare {
             if let Some(through) = through {
                 output::remark(&format!("{user} still has access by the list of {through}"));
             } else if !is_still_in {
-                output::remark(&format!(
-                    "what {user} has fetched stays there, and what was stored before stays readable for {user} if a \
-                     server hands it out; what is stored from now on does not"
-                ));
+                output::remark(REVOCATION_LIMIT);
             }
             Ok(())
         };
