@@ -166,6 +166,8 @@ pub(crate) async fn change_group(
     let mut remaining =
         if leaves { session.shared().await? } else { session.shared_with(user).await? };
     remaining.retain(|item| home.contains(&item.path));
+    // Shares inside a restricted folder are all shown under its path.
+    remaining.dedup_by(|one, other| (&one.path, &one.group) == (&other.path, &other.group));
     Ok(remaining)
 }
 

@@ -9,19 +9,24 @@ use crate::groups::GroupChange;
 use crate::sharing::AccessChange;
 use crate::verify::Vault;
 
-fn user(name: &str) -> UserName {
+pub(super) fn user(name: &str) -> UserName {
     name.parse().unwrap()
 }
 
-async fn add(by: &Session, group: &str, name: &str, is_admin: bool) -> Result<(), ClientError> {
+pub(super) async fn add(
+    by: &Session,
+    group: &str,
+    name: &str,
+    is_admin: bool,
+) -> Result<(), ClientError> {
     by.change_group(&user(group), &GroupChange::Add { user: user(name), is_admin }).await.map(drop)
 }
 
-async fn remove(by: &Session, group: &str, name: &str) -> Result<(), ClientError> {
+pub(super) async fn remove(by: &Session, group: &str, name: &str) -> Result<(), ClientError> {
     by.change_group(&user(group), &GroupChange::Remove { user: user(name) }).await.map(drop)
 }
 
-async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
+pub(super) async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
     let members = by.group_members(&user(group)).await.unwrap();
     members.into_iter().map(|member| (member.user.to_string(), member.is_admin)).collect()
 }

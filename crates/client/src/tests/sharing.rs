@@ -52,7 +52,7 @@ pub(super) async fn names(session: &Session, of: &str) -> Vec<String> {
     names.into_iter().map(|entry| entry.name.to_string()).collect()
 }
 
-fn is_denied<T>(answer: &Result<T, ClientError>) -> bool {
+pub(super) fn is_denied<T>(answer: &Result<T, ClientError>) -> bool {
     matches!(answer, Err(ClientError::Denied { .. }))
 }
 
