@@ -324,7 +324,7 @@ fn shown(path: &Path) -> String {
 impl ClientError {
     /// A share whose key is not yet encrypted to the share that it was moved into.
     pub(crate) fn moved_share() -> Self {
-        let what = "this share was moved and needs a new key; ask its owner to run `coffer rotate-keys` on it";
+        let what = "a share on this path was moved; its owner must confirm its place with `coffer rotate-keys PATH_OF_THE_SHARE`";
         Self::Denied { what: what.to_owned() }
     }
 

@@ -72,6 +72,7 @@ pub(crate) async fn create_group(
     };
     let (path, members) = (RemotePath::of_home(name.clone()), &[member]);
     let draft = Draft {
+        previous: None,
         vault: home,
         home,
         owner: group,

@@ -153,6 +153,15 @@ pub(crate) enum Secret {
 }
 
 impl Secret {
+    /// Whether these keys include the current key of `earlier`. Only a user who knew that key can have made them.
+    pub(crate) fn continues(&self, earlier: Keys<'_>, cluster: &ClusterId, inode: InodeId) -> bool {
+        let (generation, key) = earlier.latest();
+        let commitment = |key: ObjectKey<'_>| key.commitment(cluster, &inode, generation);
+        self.keys()
+            .and_then(|keys| keys.of(generation))
+            .is_ok_and(|own| commitment(own) == commitment(key))
+    }
+
     /// The keys, where the user has them.
     pub(crate) fn keys(&self) -> Result<Keys<'_>, ClientError> {
         match self {

@@ -7,7 +7,7 @@ use coffer_crypto::wrap::FormerContext;
 use coffer_model::access::FormerKey;
 use coffer_model::id::PrincipalId;
 use coffer_model::name::{RemotePath, UserName};
-use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash, Role};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 
 use crate::change::PlannedOp;
@@ -74,17 +74,22 @@ impl Session {
             Vec::new(),
         ));
         let linked = self.link_after(source, target, guards, Some(removed)).await?;
-        for _ in (0..PUT_BACK_ATTEMPTS).filter(|_| linked.is_err()) {
+        if linked.is_ok() {
+            return Ok(linked);
+        }
+        for _ in 0..PUT_BACK_ATTEMPTS {
             self.forget_shares();
             let located = self.locate_to_link(target.path, nothing()).await?;
             if located.found.as_ref().is_none_or(|found| found.hash != removed) {
-                break;
+                return Ok(linked);
             }
             let op =
                 self.link_op(&self.current(parent, displaced).await?, &located, Some(removed))?;
             self.changes()?.apply(op).await?.ok();
         }
-        Ok(linked)
+        Err(ClientError::Refused {
+            detail: format!("{} could not be replaced and is in the trash", target.path),
+        })
     }
 
     async fn link_after(
@@ -96,6 +101,9 @@ impl Session {
     ) -> Result<Linked, ClientError> {
         let (from, into) = (&source.parent.vault, &target.located.parent.vault);
         let crosses = from.inode() != into.inode();
+        if target.located.parent.is_exposed {
+            return Ok(Err(Rejection::Denied));
+        }
         // The user may be able to open these only through the vault that they are about to leave.
         let shares = if crosses || source.live_in.is_none() {
             self.shares_in(&source.found, target.path).await?
@@ -108,10 +116,8 @@ impl Session {
             return Ok(Err(rejection));
         }
         for (path, share) in &shares {
-            let parent = share.vault.counting().nth(1).map(Vault::inode);
-            let may_write = self.connection().role_in(&share.vault) >= Some(Role::Writer);
-            if crosses && parent == Some(from.inode()) && may_write {
-                deferred(self.rekey(&share.vault, &share.secret, Some(into)).await)?;
+            if crosses {
+                self.reparent(share, from, into).await?;
             }
             deferred(self.place_rotated(path, nothing()).await)?;
         }
@@ -122,7 +128,7 @@ impl Session {
     }
 
     /// The shares at and below `found` that the user can open, outermost first, with their paths once `found` is at `to`.
-    async fn shares_in(
+    pub(crate) async fn shares_in(
         &self,
         found: &Found,
         to: &RemotePath,
@@ -257,7 +263,7 @@ impl Session {
         } else {
             let (generation, secret) = child_secret(&cluster, was_in, &found.entry)?;
             if rotates {
-                let (next, new) = (generation + 1, secret.object_key().renewed());
+                let (next, new) = (generation.saturating_add(1), secret.object_key().renewed());
                 let context = FormerContext { cluster, inode: found.inode(), generation: next };
                 let sealed = new.wrap_former(&context, secret.object_key())?;
                 former = Some(FormerKey { generation, sealed });

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use coffer_crypto::wrap::FormerContext;
 use coffer_model::access::FormerKey;
-use coffer_model::id::InodeId;
+use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Role;
 use coffer_model::op::{Change, Op, Rejection, Rule};
@@ -30,6 +30,8 @@ impl Session {
     /// Rotates the keys at and below a path, so that no later write there uses a key that exists now.
     pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
         self.forget_shares();
+        self.rotate_groups().await?;
+        self.confirm_place(path).await?;
         let (secret, vault) = self.place(path, nothing()).await?.opened(path)?;
         let mut paths = Vec::new();
         let mut rotation = Rotation::default();
@@ -148,6 +150,8 @@ impl Session {
             return self.rotate_root(root, path).await;
         }
         let Secret::Directory(mut at) = secret else { return Ok(()) };
+        // Who signed the entries since the nearest share.
+        let mut authors = Vec::new();
         for name in &path.names()[depth..] {
             let look = || async {
                 self.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
@@ -159,18 +163,22 @@ impl Session {
             if let Some(group) = self.left_group(&found.vault) {
                 return self.rotate_root(group, path).await;
             }
+            authors.push(found.author);
             if is_due(&found) {
                 if found.directory().is_none() {
-                    return self.rotate_entry(&at, &found, path).await;
+                    return self.rotate_entry(&at, &found, &authors, path).await;
                 }
                 let _alone = self.rotating().lock().await;
                 if let Some(found) = look().await?.filter(is_due) {
-                    self.rotate_entry(&at, &found, path).await?;
+                    self.rotate_entry(&at, &found, &authors, path).await?;
                 }
                 let Some(rotated) = look().await?.filter(|it| !it.is_exposed) else {
                     return Ok(());
                 };
                 found = rotated;
+            }
+            if found.entry.is_vault_root() {
+                authors.clear();
             }
             let Some(directory) = found.directory() else { return Ok(()) };
             at = Arc::clone(directory);
@@ -196,16 +204,71 @@ impl Session {
         &self,
         directory: &Directory,
         found: &Found,
+        authors: &[PrincipalId],
         path: &RemotePath,
     ) -> Result<(), ClientError> {
-        let outcome = if found.entry.is_vault_root() {
-            self.rekey(&found.vault, &found.secret, found.vault.enclosing()?).await?
-        } else if found.entry.generation < directory.generation {
+        let is_root = found.entry.is_vault_root();
+        let outcome = if is_root
+            && found.vault.above().is_some_and(|above| above.hash() == directory.vault.hash())
+        {
+            self.connection()
+                .check_new_parent(&found.vault, &[authors, &[found.author]].concat())
+                .await?;
+            self.rekey(&found.vault, &found.secret, Some(&directory.vault)).await?
+        } else if !is_root && !directory.is_exposed && found.entry.generation < directory.generation
+        {
             self.changes()?.apply(self.renewal(directory, found)?).await?
         } else {
-            // The directory's own key became stale after it was opened.
+            // The directory has changed since it was opened.
             Err(Rejection::KeysStale)
         };
+        self.after_rotation(outcome, &found.vault, path)
+    }
+
+    /// Rotates a share that the user has just taken from directly inside `from` to inside `into`.
+    pub(crate) async fn reparent(
+        &self,
+        share: &Found,
+        from: &Vault,
+        into: &Arc<Vault>,
+    ) -> Result<(), ClientError> {
+        let parent = share.vault.counting().nth(1).map(Vault::inode);
+        if parent == Some(from.inode())
+            && !share.vault.has_new_parent()
+            && self.may_write(&share.vault)
+        {
+            deferred(self.rekey(&share.vault, &share.secret, Some(into)).await)?;
+        }
+        Ok(())
+    }
+
+    /// Rotates the keys of the user's groups that a member has left.
+    pub(crate) async fn rotate_groups(&self) -> Result<(), ClientError> {
+        for root in self.own_shares().await?.roots.iter() {
+            if root.vault.is_group_home() && !root.vault.is_in_force() {
+                self.place_rotated(&root.path, nothing()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Encrypts the key of a moved share to the share around it. By naming its path the user confirms that it belongs there.
+    async fn confirm_place(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let Place::Name(located) = self.place(path, nothing()).await? else { return Ok(()) };
+        let is_moved = |found: &Found| {
+            found.entry.is_vault_root()
+                && !found.is_closed()
+                && found.vault.has_new_parent()
+                && self.may_write(&found.vault)
+        };
+        let Some((above, _)) = path.split().filter(|_| located.current().is_some_and(is_moved))
+        else {
+            return Ok(());
+        };
+        let found = located.live(path)?;
+        found.vault.enclosing()?;
+        let (_, enclosing) = self.place_to_change(&above, nothing()).await?.opened(&above)?;
+        let outcome = self.rekey(&found.vault, &found.secret, Some(&enclosing)).await?;
         self.after_rotation(outcome, &found.vault, path)
     }
 
@@ -237,7 +300,7 @@ impl Session {
         let cluster = self.connection().cluster;
         let (generation, old) = child_secret(&cluster, directory, &found.entry)?;
         let new = old.object_key().renewed();
-        let next = generation + 1;
+        let next = generation.saturating_add(1);
         let context = FormerContext { cluster, inode: found.inode(), generation: next };
         let sealed = new.wrap_former(&context, old.object_key())?;
         let inode = (found.inode(), found.kind());

@@ -17,8 +17,9 @@ pub(crate) use self::record::{Draft, StoredPath};
 pub use self::report::{AccessGrant, SharedItem};
 use crate::change::{OpOutcome, PlannedOp};
 use crate::error::ClientError;
-use crate::node::Secret;
+use crate::node::{Found, Secret};
 use crate::resolve::{Place, nothing};
+use crate::rotate::deferred;
 use crate::session::Session;
 use crate::verify::{KnownRecord, Principal, Vault};
 
@@ -72,6 +73,8 @@ struct List {
     vault: Arc<Vault>,
     /// If it has no list yet: its entry without the key.
     first: Option<Change<EntryKey, EntryLeaf>>,
+    /// If it has no list yet: the shares inside it, whose parent it becomes.
+    nested: Vec<(RemotePath, Found)>,
     members: Vec<Member>,
     restricted: bool,
 }
@@ -127,13 +130,14 @@ impl Session {
         path: &RemotePath,
         change: &AccessChange,
     ) -> Result<AccessChanged, ClientError> {
+        self.forget_shares();
         let user = match change {
-            AccessChange::Give { user, .. }
-            | AccessChange::Update { user, .. }
-            | AccessChange::Take { user } => self.meet(user).await?,
+            AccessChange::Give { user, .. } | AccessChange::Update { user, .. } => {
+                self.recipient(user).await?
+            }
+            AccessChange::Take { user } => self.meet(user).await?,
             AccessChange::Restrict(_) => self.meet(self.name()).await?,
         };
-        self.forget_shares();
         if let Some(changed) = self.change_as_group_admin(path, change, &user).await? {
             return Ok(changed);
         }
@@ -151,11 +155,7 @@ impl Session {
             let rotates = list.needs_new_key();
             match self.store_list(&list, StoredPath::New(path), rotates).await? {
                 Ok(_) => {
-                    if matches!(list.secret, Secret::Directory(_))
-                        && (rotates || list.first.is_some())
-                    {
-                        self.rotate_shares_below(list.inode).await?;
-                    }
+                    self.rotate_nested(&list, path).await?;
                     self.save_marks_if_due().await?;
                     return Ok(AccessChanged { previous, clashes, is_orphaned: false });
                 }
@@ -254,10 +254,54 @@ impl Session {
             list.set(Member::everybody());
             list.restricted = true;
             match self.store_list(&list, StoredPath::New(path), list.needs_new_key()).await? {
-                Ok(_) => return self.rotate_shares_below(list.inode).await,
+                Ok(_) => return self.rotate_nested(&list, path).await,
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
+    }
+
+    /// Rotates the shares inside a directory whose new list has just been stored.
+    async fn rotate_nested(&self, list: &List, path: &RemotePath) -> Result<(), ClientError> {
+        if list.first.is_none()
+            && list.needs_new_key()
+            && matches!(list.secret, Secret::Directory(_))
+        {
+            return self.rotate_shares_below(list.inode).await;
+        }
+        if list.nested.is_empty() {
+            return Ok(());
+        }
+        let Some(place) = deferred(self.place(path, nothing()).await)? else { return Ok(()) };
+        let Some((_, vault)) = place
+            .opened(path)
+            .ok()
+            .filter(|(_, it)| (it.inode(), it.home()) == (list.inode, list.vault.home()))
+        else {
+            return Ok(());
+        };
+        for (path, share) in &list.nested {
+            self.reparent(share, &list.vault, &vault).await?;
+            deferred(self.place_rotated(path, nothing()).await)?;
+        }
+        Ok(())
+    }
+
+    /// The user or group that is to get a key. A member who has left a group knows its key until that is rotated.
+    async fn recipient(&self, name: &UserName) -> Result<Principal, ClientError> {
+        let is_exposed =
+            |met: &Principal| met.group.as_ref().is_some_and(|group| group.is_revocation);
+        let mut met = self.meet(name).await?;
+        if is_exposed(&met) {
+            self.rotate_groups().await?;
+            met = self.meet(name).await?;
+        }
+        if is_exposed(&met) {
+            let what = format!(
+                "a member has left {name}, which needs a new key first; ask one of its admins to run `coffer rotate-keys /{name}`"
+            );
+            return Err(ClientError::Denied { what });
+        }
+        Ok(met)
     }
 
     /// Gives a share a new key, whether or not the current one is exposed.
@@ -285,7 +329,7 @@ impl Session {
             && let Some(found) = located.current().filter(|found| !found.entry.is_vault_root())
         {
             // Listing the group would open a part of a restricted folder to all its members.
-            let admin = if self.is_group(owner) && vault.is_restricted() {
+            let admin = if self.is_group(owner) && !vault.is_open_to_group() {
                 self.principal()
             } else {
                 owner
@@ -299,6 +343,7 @@ impl Session {
                 secret,
                 vault,
                 first,
+                nested: self.shares_in(found, path).await?,
                 members,
                 restricted: false,
             });
@@ -309,7 +354,16 @@ impl Session {
         let members =
             record.members.iter().filter(|member| !member.is_revoked()).cloned().collect();
         let (inode, restricted) = (record.vault, record.leaf.restricted);
-        Ok(List { inode, owner, secret, vault, first: None, members, restricted })
+        Ok(List {
+            inode,
+            owner,
+            secret,
+            vault,
+            first: None,
+            nested: Vec::new(),
+            members,
+            restricted,
+        })
     }
 
     async fn store_list(
@@ -328,6 +382,7 @@ impl Session {
         let enclosing = if list.first.is_some() { Some(vault) } else { vault.enclosing()? };
         let key = list.secret.keys()?.latest();
         let draft = Draft {
+            previous: list.record(),
             vault: inode,
             home: vault.home(),
             owner,

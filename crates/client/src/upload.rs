@@ -279,6 +279,14 @@ impl Session {
                 return Ok(done);
             }
             let goal = Goal::at(&target, &content)?;
+            if let Goal::Existing(existing) = &goal
+                && content.source.is_repeatable()
+            {
+                let is_stale = |(_, slot): &(u64, Slot)| matches!(slot, Slot::Chunk(chunk) if chunk.generation < existing.key.generation());
+                if uploaded.take_if(|stored| stored.changes.iter().any(is_stale)).is_some() {
+                    (content.write, content.resumed) = (write_id(), false);
+                }
+            }
             let mut current = match uploaded.take() {
                 Some(current) if current.inode == goal.inode() => current,
                 // Nothing of it is sealed yet.

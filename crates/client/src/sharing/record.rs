@@ -18,10 +18,12 @@ use crate::change::{OpOutcome, PlannedOp};
 use crate::error::ClientError;
 use crate::node::Secret;
 use crate::session::Session;
-use crate::verify::Vault;
+use crate::verify::{KnownRecord, Vault};
 
 /// An access record that is to be written.
 pub(crate) struct Draft<'a> {
+    /// The record that it replaces.
+    pub(crate) previous: Option<&'a Arc<KnownRecord>>,
     pub(crate) vault: InodeId,
     pub(crate) home: InodeId,
     pub(crate) owner: PrincipalId,
@@ -56,7 +58,10 @@ impl Session {
         let key = new.as_ref().map_or(current, ChildSecret::object_key);
         let context = FormerContext { cluster, inode: vault, generation: epoch };
         let previous = new.as_ref().map(|new| new.wrap_former(&context, current)).transpose()?;
-        let (mut keys, now) = (Vec::new(), self.connection().clock.now());
+        // A server that turns the clock back must not get an expired member the key again.
+        let now = self.connection().clock.now();
+        let (mut keys, now) =
+            (Vec::new(), draft.previous.map_or(now, |record| record.signed_after.max(now)));
         for (member, recipient) in draft.members.iter().zip(&recipients) {
             let context = VaultKeyContext { cluster, vault, epoch, principal: member.principal };
             let sealed =
@@ -109,6 +114,7 @@ impl Session {
         let record = vault.shared().ok_or(ClientError::Stopped)?;
         let AccessLeaf { home, owner, restricted, gateway_custody, padding, .. } = record.leaf;
         let draft = Draft {
+            previous: Some(record),
             vault: record.vault,
             home,
             owner,

@@ -101,6 +101,9 @@ impl Session {
             if until.is_some() && members == record.members {
                 return Ok(members);
             }
+            if until.is_none() && !record.revoked_holders.contains(&who) {
+                return Err(denied());
+            }
             let list = encode(&members);
             let leaf = AccessLeaf { members: payload_hash(&list), ..record.leaf.clone() };
             Revocation::between((&record.leaf, &record.members), (&leaf, &members))

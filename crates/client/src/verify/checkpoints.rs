@@ -2,7 +2,7 @@
 //! lost or damaged, the history is verified again.
 //!
 //! ```text
-//! checkpoints = borsh { format: u8 = 1, Vec<{ digest: [u8; 32], delegations: Map<inode, u64> }> }, oldest first
+//! checkpoints = borsh { format: u8 = 1, Vec<{ digest: [u8; 32], delegations: Map<Set<inode>, u64> }> }, oldest first
 //! ```
 
 use std::collections::{BTreeMap, VecDeque};

@@ -17,7 +17,9 @@ use super::vault::Reached;
 use super::{Vault, ensure, id_bytes, wrong_answer};
 use crate::connection::Connection;
 use crate::error::ClientError;
-use crate::node::{Directory, FIRST_KEY, Found, Opened, Secret, child_secret, keys_of, open_name};
+use crate::node::{
+    Directory, FIRST_KEY, Found, Keys, Opened, Secret, child_secret, keys_of, open_name,
+};
 use crate::resolve::{attrs_and_head, nothing};
 use crate::session::Session;
 
@@ -160,8 +162,20 @@ impl Session {
         if directory.vault.home() != self.home() {
             self.forget_shares();
         }
-        let current = self.trace(directory.inode).await.and_then(|traced| match traced.secret {
-            Secret::Directory(directory) => Ok(directory),
+        let current =
+            self.retrace(directory.inode, &directory.vault, Some(Keys::Directory(directory))).await;
+        let current = current.map(|traced| traced.secret).and_then(|secret| match secret {
+            Secret::Directory(mut current) => {
+                // Only the server says where it is, so a write resolves its path again. The root of a share needs no path.
+                if let Some(current) = Arc::get_mut(&mut current) {
+                    current.is_exposed = true;
+                } else if directory.vault.inode() != directory.inode {
+                    return Err(ClientError::Denied {
+                        what: "it was moved to another share".to_owned(),
+                    });
+                }
+                Ok(current)
+            }
             _ => Err(ClientError::Denied { what: "it is not shared with you".to_owned() }),
         });
         current.map_err(|cause| {
@@ -216,6 +230,7 @@ impl Connection {
             })?;
         let name = open_name(&self.cluster, directory, key, &checked.leaf, &checked.payload)?;
         let (inode, is_live) = (checked.leaf.inode, checked.leaf.state == EntryState::Live);
+        ensure(inode != directory.vault.home(), "an entry that leads to its own home")?;
         let enclosing = match checked.leaf.adopted_at {
             0 => Arc::clone(&directory.vault),
             _ => Vault::adopting(&directory.vault, checked.sequence),

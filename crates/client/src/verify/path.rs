@@ -12,9 +12,9 @@ use coffer_proto::v1::query::Query;
 
 use super::entry::{Context, may_be_outdated, withheld_key};
 use super::query::Reading;
-use super::{ensure, id_bytes, inode_id, wrong_answer};
+use super::{Vault, ensure, id_bytes, inode_id, wrong_answer};
 use crate::error::ClientError;
-use crate::node::{Directory, Found, Secret};
+use crate::node::{Directory, Found, Keys, Secret};
 use crate::resolve::{attrs_and_head, join, nothing};
 use crate::session::Session;
 
@@ -67,6 +67,32 @@ impl Session {
         Ok(Traced { is_linked: answer.is_linked, is_live: answer.is_live, ..traced })
     }
 
+    /// The same for an inode that the user has opened before. Any writer can sign an entry with any inode id, so the result must be in
+    /// the same home and have the known key.
+    pub(super) async fn retrace(
+        &self,
+        inode: InodeId,
+        vault: &Vault,
+        known: Option<Keys<'_>>,
+    ) -> Result<Traced, ClientError> {
+        let traced = self.trace(inode).await?;
+        let home = match (&traced.entry, &traced.secret) {
+            (Some((directory, _)), _) | (None, Secret::Directory(directory)) => {
+                directory.vault.home()
+            }
+            (None, _) => vault.home(),
+        };
+        ensure(home == vault.home(), "a path in a different home")?;
+        let known = known.filter(|_| !matches!(traced.secret, Secret::Closed));
+        ensure(
+            known.is_none_or(|known| {
+                traced.secret.continues(known, &self.connection().cluster, inode)
+            }),
+            "a path to a file with different keys",
+        )?;
+        Ok(traced)
+    }
+
     /// Verifies a chain of entries from a root, up to the first one that the user cannot open.
     pub(super) async fn follow_steps(
         &self,
@@ -107,7 +133,7 @@ impl Session {
         then: &Found,
     ) -> Result<Current, ClientError> {
         let Traced { entry, mut inodes, is_linked, is_live, .. } =
-            match self.trace(then.inode()).await {
+            match self.retrace(then.inode(), &then.vault, then.secret.keys().ok()).await {
                 Err(ClientError::OtherRelease) => return self.whereabouts(parent, then).await,
                 traced => traced?,
             };

@@ -116,6 +116,11 @@ impl Connection {
             if !found.has_identity(&member.identity) {
                 return Err(ClientError::KeyChanged { name: found.name.to_string() });
             }
+            // A key renewal that this machine has seen cannot be withheld from it later.
+            self.verifier.admit_identities(found.id, found.identities.clone())?;
+            if found.identities.len() > 1 {
+                self.people.meet(&found)?;
+            }
             Ok(found)
         });
         checked.collect()

@@ -1,6 +1,6 @@
 //! Access records. One is valid if the home's owner signed it, or a user who had the right by valid records before it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError};
 
 use coffer_model::access::{AccessLeaf, Member, Revocation};
@@ -21,7 +21,11 @@ use crate::node::FIRST_KEY;
 
 /// The other vaults whose administrators a record's history depends on, each with the last log position at which it did. A record
 /// cannot prove that they enclose its vault; [`super::Vault::explains`] checks that against the verified path.
-pub(super) type Delegations = BTreeMap<InodeId, u64>;
+/// Each key is a set of alternatives, of which one must enclose it.
+pub(super) type Delegations = BTreeMap<BTreeSet<InodeId>, u64>;
+
+/// Bounds the product of alternatives; honest records have a few.
+const DELEGATIONS_MAX: usize = 256;
 
 /// A verified access record.
 pub(crate) struct KnownRecord {
@@ -34,11 +38,13 @@ pub(crate) struct KnownRecord {
     pub(crate) is_group: bool,
     /// Whether it revoked a member without rotating the key.
     pub(crate) is_revocation: bool,
+    /// The revoked members who have the current key, and so gain none by being reinstated.
+    pub(crate) revoked_holders: Vec<PrincipalId>,
     /// It was applied at this log time or later.
-    pub(super) signed_after: LogTime,
+    pub(crate) signed_after: LogTime,
     pub(super) delegations: Delegations,
     /// The log positions at which it was set and replaced. Unsigned.
-    set: u64,
+    pub(super) set: u64,
     replaced: Option<u64>,
 }
 
@@ -57,7 +63,7 @@ impl Verifier {
 
     /// Whether an op sets only an access record, and this machine has verified it before.
     pub(super) fn is_checkpoint(&self, op: &ProvenOp) -> bool {
-        matches!(op.op, Op::Share { entry: None, .. } | Op::Rekey { .. } | Op::Revoke { .. })
+        matches!(op.op, Op::Share { entry: None, .. } | Op::Rekey { .. })
             && self.checkpoints.get(&digest(op)).is_some()
     }
 
@@ -65,7 +71,10 @@ impl Verifier {
     pub(super) fn prerequisites<'a>(&self, op: &'a ProvenOp) -> &'a [LeafHash] {
         let author = op.header.principal;
         let by_owner = matches!(&op.op, Op::Share { vault, .. } | Op::Rekey { vault } if vault.leaf.owner == author);
-        if author == self.own || by_owner || self.is_checkpoint(op) {
+        if author == self.own && !matches!(op.op, Op::Revoke { .. })
+            || by_owner
+            || self.is_checkpoint(op)
+        {
             &[]
         } else {
             &op.header.vaults
@@ -90,7 +99,7 @@ impl Verifier {
 
     /// Keeps a verified record for this session, and a checkpoint for later ones.
     pub(super) fn remember_record(&self, op: &ProvenOp, record: &Arc<KnownRecord>) {
-        if !self.prerequisites(op).is_empty() {
+        if !self.prerequisites(op).is_empty() && !record.is_revocation {
             self.checkpoints.insert(digest(op), record.delegations.clone());
         }
         self.records.insert(record.hash, Some(Arc::clone(record)));
@@ -125,20 +134,22 @@ impl Verifier {
             members: decode("list of members", &leaf.payload)?,
             is_group: founder.is_some() && vault == access.home,
             is_revocation: matches!(op.op, Op::Revoke { .. }),
+            revoked_holders: Vec::new(),
             leaf: access,
             signed_after: earliest(op),
             delegations: Delegations::new(),
             set,
             replaced,
         };
-        // The user verified the records before their own when they signed it.
-        let is_trusted = author == record.leaf.owner || author == self.own;
+        // The user verified the records before their own when they signed it, except for a revocation, which needs no path.
+        let is_trusted =
+            !record.is_revocation && (author == record.leaf.owner || author == self.own);
         match (!is_trusted).then(|| self.checkpoints.get(&digest(op))).flatten() {
             Some(delegations) => record.delegations = delegations,
             None => {
                 self.check_author(op)?;
                 if !is_trusted {
-                    record.delegations =
+                    (record.delegations, record.revoked_holders) =
                         authorize(op, &record, &cited(op, set, verified), founder)?;
                 }
             }
@@ -158,13 +169,13 @@ fn digest(op: &ProvenOp) -> Hash {
     Hash::of("coffer/v1/client/verified-record", &encode(&(&op.header, &op.op)))
 }
 
-/// Checks that a user other than the home's owner was allowed to set `record`.
+/// Checks that a user other than the home's owner was allowed to set `record`. Returns its delegations and revoked key holders.
 fn authorize(
     op: &ProvenOp,
     record: &KnownRecord,
     cited: &[Arc<KnownRecord>],
     founder: Option<PrincipalId>,
-) -> Result<Delegations, ClientError> {
+) -> Result<(Delegations, Vec<PrincipalId>), ClientError> {
     let (leaf, author) = (&record.leaf, op.header.principal);
     let of_home = || cited.iter().filter(|it| it.leaf.home == leaf.home);
     let previous = |expected: Option<LeafHash>| {
@@ -178,6 +189,7 @@ fn authorize(
         Ok::<_, ClientError>(previous)
     };
     let granted = |start, needed| grant(op, record, cited, start, needed);
+    let mut holders = Vec::new();
     let delegations = match &op.op {
         Op::CreateGroup { .. } => {
             (founder == Some(author) && record.is_group && leaf.epoch == FIRST_KEY)
@@ -195,7 +207,7 @@ fn authorize(
             of_home()
                 .filter(is_parent)
                 .filter_map(|parent| granted(parent, Role::Admin))
-                .min_by_key(Delegations::len)
+                .reduce(either)
         }
         Op::Share { vault, entry: None } => {
             let previous = previous(vault.expected)?;
@@ -230,6 +242,19 @@ fn authorize(
                 Some(_) => of_home().any(administers),
                 None => false,
             };
+            holders.clone_from(&previous.revoked_holders);
+            match revocation {
+                Some(Revocation::Revokes(who)) => holders.extend(
+                    previous
+                        .member(who)
+                        .filter(|it| it.is_active(previous.signed_after))
+                        .map(|_| who),
+                ),
+                Some(Revocation::Reinstates(who)) => {
+                    ensure(holders.contains(&who), "a reinstated member who lacks the key")?
+                }
+                None => {}
+            }
             may.then(|| previous.delegations.clone())
         }
         _ => None,
@@ -240,7 +265,7 @@ fn authorize(
         record.vault != leaf.home || delegations.is_empty(),
         "a group's members changed by an admin of one of its folders",
     )?;
-    Ok(delegations)
+    Ok((delegations, holders))
 }
 
 /// What `record` depends on, if its author has the `needed` role on the list `start` or on one of its signed parents.
@@ -254,13 +279,13 @@ fn grant(
     let (mut list, mut delegations) = (start, Delegations::new());
     for _ in 0..VAULTS_RELIED_MAX {
         for (vault, sequence) in &list.delegations {
-            let latest = delegations.entry(*vault).or_default();
+            let latest = delegations.entry(vault.clone()).or_default();
             *latest = (*latest).max(*sequence);
         }
         if role_by(cited, &[list], op) >= Some(needed) {
             // A rotation grants nothing, and follows a move away from the parent that allows it.
             if needed == Role::Admin && ![record.vault, record.leaf.home].contains(&list.vault) {
-                delegations.insert(list.vault, record.set);
+                delegations.insert([list.vault].into(), record.set);
             }
             return Some(delegations);
         }
@@ -269,6 +294,21 @@ fn grant(
             cited.iter().find(|it| it.vault == parent.vault && it.leaf.home == record.leaf.home)?;
     }
     None
+}
+
+/// The delegations that hold if those of `one` or those of `other` do.
+fn either(one: Delegations, other: Delegations) -> Delegations {
+    if one.len() * other.len() > DELEGATIONS_MAX {
+        return one;
+    }
+    let mut merged = Delegations::new();
+    for ((these, first), (those, second)) in
+        one.iter().flat_map(|it| other.iter().map(move |other| (it, other)))
+    {
+        let latest = merged.entry(these | those).or_default();
+        *latest = (*latest).max(*first.min(second));
+    }
+    merged
 }
 
 /// The records that an op cites and that were current at its log position.

@@ -20,6 +20,9 @@ use crate::error::ClientError;
 use crate::node::{Secret, keys_of};
 use crate::session::Session;
 
+/// Pages of up to 256 shares.
+const PAGES_MAX: usize = 4096;
+
 /// A file or directory with an access list of its own.
 #[derive(Clone)]
 pub(crate) struct SharedRoot {
@@ -52,7 +55,7 @@ impl Session {
     ) -> Result<ShareList, ClientError> {
         let (mut roots, mut failures, mut after) = (Vec::new(), Vec::new(), Bytes::new());
         let mut owners = BTreeMap::new();
-        loop {
+        for _ in 0..PAGES_MAX {
             let principal = listed.as_bytes().to_vec().into();
             let query =
                 Query::Shared(pb::SharedQuery { after: after.clone(), limit: 0, principal });
@@ -98,6 +101,7 @@ impl Session {
             }
             after = answer.next;
         }
+        Err(ClientError::Unsupported { what: "listing more than a million shares".to_owned() })
     }
 
     async fn owner_of(

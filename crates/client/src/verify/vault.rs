@@ -139,6 +139,22 @@ impl Vault {
         self.counting().filter_map(Self::shared).any(|record| record.leaf.restricted)
     }
 
+    /// Whether it is in a share other than the one that its record names.
+    pub(crate) fn has_new_parent(&self) -> bool {
+        let actual = self.next_counting().filter(|above| above.shared().is_some()).map(Self::inode);
+        actual.is_some()
+            && actual
+                != self
+                    .shared()
+                    .and_then(|record| record.leaf.parent.as_ref())
+                    .map(|parent| parent.vault)
+    }
+
+    /// Whether signed records lead from it to the home of a group, with no restricted one in between.
+    pub(crate) fn is_open_to_group(&self) -> bool {
+        self.counting().take_while(|vault| !vault.content.is_detached).any(Self::is_group_home)
+    }
+
     /// Whether the user has opened its key.
     pub(crate) fn is_open(&self) -> bool {
         !self.content.keys.is_empty()
@@ -174,8 +190,8 @@ impl Vault {
 
     /// Whether every vault that a record's authority comes from encloses this one, or may have before a move.
     pub(super) fn explains(&self, record: &KnownRecord) -> bool {
-        record.delegations.iter().all(|(vault, sequence)| {
-            *sequence < self.moved || self.and_above().any(|above| above.inode() == *vault)
+        record.delegations.iter().all(|(vaults, sequence)| {
+            *sequence < self.moved || self.and_above().any(|above| vaults.contains(&above.inode()))
         })
     }
 

@@ -46,6 +46,46 @@ impl Connection {
         )
     }
 
+    /// Checks that a share's key may be encrypted to the share in which it was found. A writer there could have signed an entry for
+    /// any share of the home, so the `authors` of the entries in between must have access to it already.
+    pub(crate) async fn check_new_parent(
+        &self,
+        vault: &Vault,
+        authors: &[PrincipalId],
+    ) -> Result<(), ClientError> {
+        let (Some(record), Some(above), true) =
+            (vault.shared(), vault.above(), vault.has_new_parent())
+        else {
+            return Ok(());
+        };
+        let mut lists = vec![Arc::clone(record)];
+        if let Some(parent) = &record.leaf.parent {
+            match self.lists_at(parent.vault, vault.home()).await {
+                Ok(parent) => lists.extend(
+                    std::iter::successors(Some(&*parent), |it| it.signed_parent())
+                        .filter_map(Vault::shared)
+                        .cloned(),
+                ),
+                Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        let mut groups = Vec::new();
+        for list in &lists {
+            groups.extend(
+                self.members(&list.members).await?.into_iter().filter_map(|member| member.group),
+            );
+        }
+        let (lists, now) = (Vec::from_iter(&lists), self.clock.now().max(record.signed_after));
+        let has_access = |author: &PrincipalId| {
+            *author == self.principal || role_of(*author, &groups, &lists, now).is_some()
+        };
+        // This also happens with honest servers, if the user who moved it has been revoked since.
+        ensure(authors.iter().all(has_access), "a share placed by a user without access to it")
+            .and(ensure(record.set <= above.since, "a share in a place that it has left"))
+            .map_err(|_| ClientError::moved_share())
+    }
+
     /// The homes of the user's groups, as last listed.
     pub(crate) fn group_homes(&self) -> Vec<Arc<Vault>> {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
