@@ -52,6 +52,8 @@ pub(crate) type FileVersion = (InodeId, u64);
 pub(crate) struct About {
     /// The name of its user.
     pub(crate) name: String,
+    /// The public key of its session.
+    pub(crate) session_key: [u8; 32],
     pub(crate) device: String,
     /// DER.
     pub(crate) certificate: Vec<u8>,

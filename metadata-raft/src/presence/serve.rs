@@ -10,6 +10,7 @@ use coffer_model::access::EVERYBODY;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::session::SessionProof;
+use coffer_model::signing::PublicKey;
 use coffer_model::text::one_line;
 use coffer_proto::internal::ServedSession;
 use coffer_proto::v1 as pb;
@@ -113,8 +114,14 @@ impl PeerCalls {
         let (peers, incomplete) = self.presence.all(self.moment());
         let seen = reading(move || {
             let sight = Sight::of(&caller)?;
-            let seen = peers.into_iter().filter(|peer| sight.sees(peer));
-            Ok(seen.map(|peer| told(&peer)).map(|peer| (peer.id.clone(), peer)).collect())
+            let mut seen = BTreeMap::new();
+            for peer in peers {
+                if sight.sees(&peer) && is_logged_in(&caller.view, &peer)? {
+                    let peer = told(&peer);
+                    seen.insert(peer.id.clone(), peer);
+                }
+            }
+            Ok(seen)
         });
         Ok((seen.await?, incomplete))
     }
@@ -234,6 +241,12 @@ impl Sight {
     }
 }
 
+/// A machine whose session was closed cannot announce that it leaves.
+fn is_logged_in(view: &View, peer: &Peer) -> Result<bool, Status> {
+    let key = PublicKey::from_bytes(peer.about.session_key);
+    Ok(query::session(view, &peer.session, &key).map_err(store_failed)?.is_some())
+}
+
 fn name_of(view: &View, user: &PrincipalId) -> Result<String, Status> {
     let found = query::principal(view, user).map_err(crate::access::query_refused)?;
     Ok(found.map(|found| found.name).unwrap_or_default())
@@ -275,7 +288,7 @@ impl PeersService for PeerCalls {
             return Err(invalid("ARGUMENT_INVALID", text));
         }
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
-        let session = proof.certificate;
+        let (session, session_key) = (proof.certificate, *proof.key.as_bytes());
         if !message.leaving && !names_session(&message.certificate, &session) {
             // Otherwise somebody could pass off the machine of another user as the own one.
             let text = "the certificate of a peer names the session that it takes part with";
@@ -295,6 +308,7 @@ impl PeersService for PeerCalls {
         let name = reading(move || name_of(&view, &who)).await?;
         let about = About {
             name,
+            session_key,
             device: one_line(&message.device).into_owned(),
             certificate: message.certificate.into(),
             addresses: message.addresses.iter().map(|it| one_line(it).into_owned()).collect(),
@@ -323,6 +337,11 @@ impl PeersService for PeerCalls {
         let (proof, note) = (self.context.proof(&request)?, note_of(&request));
         let message = request.into_inner();
         let (seen, incomplete) = self.seen_by(proof, note).await?;
+        let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        let token = &message.page_token;
+        if !token.is_empty() && !token.rsplit_once('/').is_some_and(|(_, id)| is_id(id)) {
+            return Err(invalid("PAGE_TOKEN_INVALID", "the page token is not from this listing"));
+        }
         // What is given out is in one order, and the token says where to go on.
         let place = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
         let mut peers: Vec<pb::Peer> = seen.into_values().collect();
@@ -503,6 +522,9 @@ impl PeersService for PeerCalls {
 /// Whether somebody may be told that a machine has a file: its user may read it. Who may do so only because everybody may is
 /// named only if the machine is there for all.
 fn serves(view: &View, who: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
+    if !is_logged_in(view, peer)? {
+        return Ok(false);
+    }
     if peer.user == who {
         return Ok(true);
     }

@@ -128,6 +128,15 @@ fn a_machine_serves_who_may_read_and_nobody_else() {
         Ok(users(&cluster.coffer("bob", &["peers", "--json"])?).is_empty().then_some(()))
     })
     .unwrap();
+
+    let carols = || {
+        let peers = cluster.coffer("carol", &["peers", "--json"]).unwrap();
+        serde_json::from_str::<Value>(&peers).unwrap()["peers"].as_array().unwrap().clone()
+    };
+    let before = carols()[0]["id"].clone();
+    cluster.coffer("carol", &["logout"]).unwrap();
+    cluster.coffer("carol", &["login", "carol"]).unwrap();
+    assert!(carols().iter().all(|peer| peer["id"] != before), "a closed session is listed");
 }
 
 /// A machine that keeps the last proof that it is shown, and gives nothing.
