@@ -257,18 +257,22 @@ impl Log {
         Ok(())
     }
 
-    /// Where files of the user's own home are: of each line that one that is shown, and for programs all.
+    /// Looks up the paths that events refer to: the first of each event, or all of them for JSON.
     async fn paths(
         &self,
         console: &Console,
         session: &Session,
         events: &[AuditEvent],
     ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
-        let home = session.home().to_string();
         let shown = if console.global.json { usize::MAX } else { 1 };
-        // To look up what is in another's home would be refused, and written down.
-        let own = events.iter().filter(|event| event.text("home") == Some(&home));
-        let asked = own.flat_map(|event| ids_of(event).take(shown).chain(directory_of(event)));
+        let home = session.home().to_string();
+        // Looking up the target of a denied request would be denied, and logged, again.
+        let readable = events.iter().filter(|event| {
+            event
+                .text("home")
+                .is_some_and(|it| it == home || event.text("decision") == Some("allowed"))
+        });
+        let asked = readable.flat_map(|event| ids_of(event).take(shown).chain(directory_of(event)));
         session.paths_of(&asked.collect()).await
     }
 
@@ -305,6 +309,14 @@ impl Log {
                 }
                 None if self.is_shown(&event) => logged.push(event),
                 None => {}
+            }
+        }
+        if !console.global.json {
+            // A line shows only its first id, which must be the requested one and not a sibling.
+            for ids in logged.iter_mut().filter_map(|it| it.fields.get_mut("ids")?.as_array_mut()) {
+                ids.sort_by_cached_key(|id| {
+                    !inodes.iter().any(|inode| id.as_str() == Some(&inode.to_string()))
+                });
             }
         }
         let mut names = self.paths(console, session, &logged).await?;
