@@ -10,6 +10,7 @@ mod digest;
 mod download;
 mod find;
 mod limits;
+mod paging;
 mod peers;
 mod permissions;
 mod places;
@@ -50,7 +51,7 @@ use zeroize::Zeroizing;
 use crate::chunks::Chunks;
 use crate::files::answers::{
     entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path, timestamp_ms,
-    trash_item, user_name, version, written,
+    trash_item, user_name, verification_failures, version, written,
 };
 use crate::files::digest::{PassingDigest, sha256_of};
 use crate::files::find::{Wanted, find};
@@ -205,7 +206,9 @@ impl Files {
             ));
         }
         let past = session.as_of(moment(&at)?).await;
-        past.map_err(|error| self.refused(hash, &error))
+        past.map_err(|error| {
+            self.rejected_by(hash, &error, "`at` must be within the cluster's history")
+        })
     }
 
     /// What a failure is for the caller. A session that the cluster has ended is not kept open here.
@@ -215,6 +218,14 @@ impl Files {
             self.sessions.forget(hash);
         }
         refusal(error)
+    }
+
+    /// As [`Self::refused`], but explains an invalid argument with `rule`: the engine's own text may contain names.
+    fn rejected_by(&self, hash: &CertificateHash, error: &ClientError, rule: &str) -> Status {
+        match error {
+            ClientError::Invalid { .. } => invalid("ARGUMENT_INVALID", rule),
+            _ => self.refused(hash, error),
+        }
     }
 
     /// A session that was begun, for who began it.
@@ -629,14 +640,14 @@ impl FilesService for Files {
             // All homes are on one page, so no token is of it.
             return Err(refusal(&ClientError::WrongPageToken));
         }
-        let session = self.as_of(&hash, session, message.at, message.deleted).await?;
+        let session = self.as_of(&hash, session.tolerant(), message.at, message.deleted).await?;
         let page = session.list_page(&path, message.deleted, size, token).await;
         let page = page.map_err(|error| self.refused(&hash, &error))?;
         let files = page.items.into_iter().map(|item| entry(&path, item));
         Ok(Response::new(pb::FilesServiceListResponse {
             files: files.collect::<Result<_, _>>()?,
             next_page_token: page.next.unwrap_or_default(),
-            ..Default::default()
+            verification_failures: verification_failures(&session),
         }))
     }
 
@@ -659,7 +670,7 @@ impl FilesService for Files {
             // As of a moment there is one version, and none can be named.
             let version = Some(file.version).filter(|_| message.at.is_none());
             let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(refused)?;
-            let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES);
+            let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES).with_download_of(None);
             let digest = PassingDigest::default();
             while let Some(piece) = reader.next().await.map_err(refused)? {
                 digest.take(&piece);

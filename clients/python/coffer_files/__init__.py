@@ -11,6 +11,7 @@ import datetime
 import pathlib
 import secrets
 import time
+import warnings
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -28,7 +29,7 @@ from grpc_status import rpc_status
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-__all__ = ["Client", "Found", "Refused", "pb", "peers", "permissions", "with_retries"]
+__all__ = ["Client", "Found", "Refused", "VerificationWarning", "pb", "peers", "permissions", "with_retries"]
 
 # Content of 4 MiB and what stands around it; gRPC's own limit is 4 MiB in all.
 _MESSAGE_BYTES_MAX = 6 << 20
@@ -62,6 +63,10 @@ class Refused(Exception):
     ) -> None:
         super().__init__(f"{reason or code.name}: {text}")
         self.code, self.reason, self.retry_after = code, reason, retry_after
+
+
+class VerificationWarning(UserWarning):
+    """An item failed verification and was omitted from a listing."""
 
 
 class Found(list[pb.File]):
@@ -284,9 +289,12 @@ class Client:
         """The groups that the caller is in."""
         return list(self._call(self._permissions.ListGroups, permissions.ListGroupsRequest()).groups)
 
-    def publish(self, path: str, about: str = "") -> str:
-        """Copies a file or directory to where every user and every server can read it; gives its path there."""
-        request = peers.PublishRequest(path=path, about=about)
+    def publish(self, path: str, about: str = "", **options: Any) -> str:
+        """Copies a file or directory to where every user and every server can read it; gives its path there.
+
+        Options are `move`, `replace` and `clear_about`.
+        """
+        request = peers.PublishRequest(path=path, about=about, **options)
         return str(self._call(self._peers.Publish, request).path)
 
     def unpublish(self, path: str) -> None:
@@ -302,17 +310,19 @@ class Client:
         request = peers.SendMessageRequest(to=to, text=text)
         return int(self._call(self._peers.SendMessage, request).number)
 
-    def send_file(self, to: str, path: str) -> int:
-        """Sends a user or group a copy of a stored file, and gives the number of the message."""
-        request = peers.SendMessageRequest(to=to, path=path)
+    def send_file(self, to: str, path: str, recursive: bool = False) -> int:
+        """Sends a copy of a stored file, or with `recursive` a directory, and returns the message number."""
+        request = peers.SendMessageRequest(to=to, path=path, recursive=recursive)
         return int(self._call(self._peers.SendMessage, request).number)
 
-    def messages(self, read_too: bool = False) -> peers.ListMessagesResponse:
+    def messages(self, read_too: bool = False, sender: str = "") -> peers.ListMessagesResponse:
         """Messages that were not read yet, and are from now on; or also those that were.
 
         `unknown` counts those of people the user has nothing to do with; there are `more` with the next call.
+        `sender` selects the messages of one user, who may be in `unknown`.
         """
-        return self._call(self._peers.ListMessages, peers.ListMessagesRequest(all=read_too))
+        request = peers.ListMessagesRequest(all=read_too, **{"from": sender})
+        return self._call(self._peers.ListMessages, request)
 
     def online(self) -> Iterator[peers.Peer]:
         """The machines of people that are online, as far as the user may see them."""
@@ -335,10 +345,13 @@ class Client:
             request.page_token = page.next_page_token
 
     def _call(self, method: Callable[..., Any], request: Any) -> Any:
-        return with_retries(
+        response = with_retries(
             lambda: method(request, timeout=self._timeout_seconds, metadata=self._metadata()),
             self._timeout_seconds,
         )
+        for failure in getattr(response, "verification_failures", ()):
+            warnings.warn(failure, VerificationWarning, stacklevel=3)
+        return response
 
 
 def with_retries(call: Callable[[], _Answer], seconds: float) -> _Answer:

@@ -1,5 +1,7 @@
 //! What all commands share: the options, the session of this machine's user, and how results are shown.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context, Result};
 use coffer_client::contact::StateDir;
 use coffer_client::{Authority, ClientError, Endpoint, Engine, Reach, Session, SessionFile};
@@ -8,11 +10,28 @@ use serde_json::Value;
 
 use crate::args::Global;
 use crate::command::with_figures;
+use crate::exit::Unverified;
 use crate::output;
 
 /// Where a command is run.
 pub(crate) struct Console {
     pub(crate) global: Global,
+}
+
+/// Names the items that failed verification. A command that polls keeps one, so that a lasting failure is printed once.
+#[derive(Default)]
+pub(crate) struct SkipReport(BTreeSet<String>);
+
+impl SkipReport {
+    pub(crate) fn print_new(&mut self, session: &Session) {
+        let previous = std::mem::take(&mut self.0);
+        for error in session.skipped() {
+            let text = error.to_string();
+            if self.0.insert(text.clone()) && !previous.contains(&text) {
+                output::report(&error.into());
+            }
+        }
+    }
 }
 
 impl Console {
@@ -46,6 +65,7 @@ impl Console {
             }
             error => error.into(),
         })?;
+        let session = session.tolerant();
         session.can_save_marks().await.context(
             "nothing was done, for this could not be remembered; set XDG_STATE_HOME to a folder that can be written",
         )?;
@@ -54,7 +74,12 @@ impl Console {
         let saved = session.save_marks().await;
         session.settle().await;
         self.tell_ways(&session);
+        let mut skipped = SkipReport::default();
+        skipped.print_new(&session);
         done?;
+        if !skipped.0.is_empty() {
+            return Err(Unverified.into());
+        }
         match saved {
             // What was to be done is done.
             Err(error @ ClientError::Local { .. }) => {

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_authority::EnrolError;
 use coffer_client::ClientError;
@@ -12,8 +13,15 @@ use coffer_service::identity::IdentityError;
 use coffer_service::tls::TlsError;
 use serde_json::{Value, json};
 
+use crate::output;
+
 /// Something of this machine failed.
 const LOCAL: u8 = 13;
+/// An answer failed verification.
+const UNVERIFIED: u8 = 10;
+
+/// Whether the command has reported a failed verification. That outranks any other failure, which may be its consequence.
+static REPORTED_UNVERIFIED: AtomicBool = AtomicBool::new(false);
 
 /// What each exit code is called in JSON; the first is that of success.
 const NAMES: [&str; 19] = [
@@ -38,8 +46,17 @@ const NAMES: [&str; 19] = [
     "volume",
 ];
 
-/// The exit code for what went wrong.
-pub(crate) fn code_of(error: &anyhow::Error) -> ExitCode {
+/// Records the exit code of an error that was printed.
+pub(crate) fn reported(number: u8) {
+    REPORTED_UNVERIFIED.fetch_or(number == UNVERIFIED, Ordering::Relaxed);
+}
+
+/// Prints the error that ends the command, and returns the exit code.
+pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
+    output::report(error);
+    if number_of(error) != UNVERIFIED && REPORTED_UNVERIFIED.load(Ordering::Relaxed) {
+        return fail(&Unverified.into());
+    }
     ExitCode::from(number_of(error))
 }
 
@@ -51,6 +68,9 @@ pub(crate) fn json(number: u8, message: &str) -> Value {
 
 /// Anything that is no error of the engine, and none of this machine, is 1.
 pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
+    if let Some(Unverified) = error.downcast_ref() {
+        return UNVERIFIED;
+    }
     if let Some(Partial) = error.downcast_ref() {
         return 14;
     }
@@ -138,6 +158,11 @@ fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
 #[error("some files failed; they are named above")]
 pub(crate) struct Partial;
 
+/// Some items failed verification; each was named already.
+#[derive(Debug, thiserror::Error)]
+#[error("the result is incomplete: the items named above failed verification")]
+pub(crate) struct Unverified;
+
 /// `doctor` found something.
 #[derive(Debug, thiserror::Error)]
 #[error("something is wrong; it is named above")]
@@ -191,10 +216,11 @@ pub(crate) fn number(error: &ClientError) -> u8 {
         | E::Connect { .. }
         | E::NotDurable { .. }
         | E::DataMissing { .. } => 9,
-        E::Tampered { .. } | E::RolledBack { .. } | E::WrongCluster { .. } => 10,
+        _ if error.is_verification_failure() => UNVERIFIED,
         E::Proposal(_)
         | E::InvalidName { .. }
         | E::Invalid { .. }
+        | E::InvalidArgument { .. }
         | E::InvalidPassword { .. }
         | E::IntoItself { .. }
         | E::TooDeep { .. } => 11,

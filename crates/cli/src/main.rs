@@ -59,8 +59,7 @@ fn main() -> ExitCode {
         coffer_client::when_waiting(output::remark);
     }
     if let Err(error) = processor_is_good_enough() {
-        output::report(&error);
-        return exit::code_of(&error);
+        return exit::fail(&error);
     }
     if matches!(cli.command, Command::Metadata(_)) {
         without_huge_pages();
@@ -80,10 +79,7 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            output::report(&error);
-            exit::code_of(&error)
-        }
+        Err(error) => exit::fail(&error),
     }
 }
 

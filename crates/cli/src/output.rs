@@ -67,6 +67,7 @@ pub(crate) fn report(error: &anyhow::Error) {
 
 /// The same, of an error that is known by its exit code.
 pub(crate) fn report_as(number: u8, message: &str) {
+    exit::reported(number);
     if is_for_programs() {
         json_remark(&exit::json(number, message));
     } else {
@@ -76,6 +77,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
 
 /// Names one of many files that failed.
 pub(crate) fn report_file(path: &str, error: &ClientError) {
+    exit::reported(exit::number(error));
     if !is_for_programs() {
         eprintln!("coffer: {}: {}", text::one_line(path), text::lines(&error.to_string()));
         return;

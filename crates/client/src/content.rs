@@ -11,6 +11,7 @@ use coffer_crypto::plaintext::Plaintext;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::id::InodeId;
 use coffer_model::manifest::{self, SlotChunk};
+use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
 use coffer_proto::SLOTS_PER_QUERY;
 use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
@@ -20,6 +21,7 @@ use crate::chunks::Fetched;
 use crate::error::ClientError;
 use crate::manifest::{bad_page, by_hash};
 use crate::node::{FileKeys, Found, open_version_info};
+use crate::published::count_fetched;
 use crate::resolve::SMALL_FILE_SLOTS;
 use crate::session::Session;
 use crate::sources::{FileSources, PeerId};
@@ -470,6 +472,8 @@ pub struct FileReader {
     ahead_bytes: u64,
     /// What was read ahead, from `at` on.
     opened: Option<BoxStream<'static, Result<Opened, ClientError>>>,
+    /// The path whose download is counted when the end of the file is reached.
+    download_of: Option<RemotePath>,
 }
 
 impl FileReader {
@@ -479,7 +483,13 @@ impl FileReader {
         let to = to.min(content.length);
         let from = from.min(to);
         let (session, ahead_bytes) = (session.clone(), u64::MAX);
-        Self { session, content, from, to, at: from, ahead_bytes, opened: None }
+        Self { session, content, from, to, at: from, ahead_bytes, opened: None, download_of: None }
+    }
+
+    /// Sets the path that counts as downloaded, if it is published, once the end of the file was read.
+    #[must_use]
+    pub fn with_download_of(self, path: Option<&RemotePath>) -> Self {
+        Self { download_of: path.filter(|_| self.to == self.content.length).cloned(), ..self }
     }
 
     /// Reads no more ahead than so many bytes, or one slot. What is read ahead takes room from others of the session,
@@ -535,6 +545,9 @@ impl FileReader {
     /// be had.
     pub async fn next(&mut self) -> Result<Option<Plaintext>, ClientError> {
         if self.at >= self.to {
+            if let Some(path) = self.download_of.take() {
+                count_fetched(&self.session, &path).await?;
+            }
             return Ok(None);
         }
         if let Some(inline) = &self.content.inline {

@@ -33,7 +33,7 @@ pub(crate) async fn open(
     let (_, mut content) = session.content(path, version).await?;
     let (length, file) = (content.length, (content.inode, content.head.version));
     content.sources = session.sources().of_file(file, length, false).await;
-    Ok(FileReader::new(session, content, 0, length))
+    Ok(FileReader::new(session, content, 0, length).with_download_of(Some(path)))
 }
 
 pub(crate) async fn open_range(
@@ -44,7 +44,7 @@ pub(crate) async fn open_range(
     to: u64,
 ) -> Result<FileReader, ClientError> {
     let (_, content) = session.content(path, version).await?;
-    Ok(FileReader::new(session, content, from, to))
+    Ok(FileReader::new(session, content, from, to).with_download_of(Some(path)))
 }
 
 pub(crate) async fn read_range(
@@ -98,7 +98,7 @@ pub(crate) async fn get_file(
     let length = session.fetch_to(&found, content, &dir, &name, options.overwrite, progress).await;
     let length = length.map_err(|error| error.about(local))?;
     progress.done(&path.to_string());
-    count_fetched(session, path, Some(found.inode())).await;
+    count_fetched(session, path).await?;
     session.save_marks_if_due().await?;
     Ok(length)
 }

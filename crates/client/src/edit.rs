@@ -555,7 +555,7 @@ impl Session {
         self.copy_content(&found, content, to, options, progress).await
     }
 
-    async fn copy_content(
+    pub(crate) async fn copy_content(
         &self,
         found: &Found,
         content: Content,

@@ -108,6 +108,14 @@ pub enum ClientError {
         /// What is wrong.
         what: String,
     },
+    /// An argument that breaks a fixed rule. It contains no user data, so a gateway can pass it on.
+    #[error("`{field}` {rule}")]
+    InvalidArgument {
+        /// The argument's name in the API.
+        field: &'static str,
+        /// The rule, with its limit.
+        rule: &'static str,
+    },
     /// From one home to another.
     #[error("{what} cannot be moved to another home; copy it and remove the original")]
     CrossHome {
@@ -397,6 +405,7 @@ impl ClientError {
             Some(TOO_MANY_ATTEMPTS) => return Self::TooManyAttempts,
             // A question of a kind that the server does not know.
             Some("QUERIES") => return Self::OtherRelease,
+            Some("PAGE_TOKEN_INVALID") => return Self::WrongPageToken,
             Some("DENIED") => return Self::Denied { what: "it is not shared with you".to_owned() },
             Some("NO_HISTORY") => {
                 let what = "nothing is shown of that time: nothing is kept of it, or you did not have access then";

@@ -103,7 +103,7 @@ pub(crate) async fn get_tree(
     let still = session.snapshot(remote).await?;
     let report = still.get_tree_into(remote, make, options, progress).await?;
     if report.failed == 0 {
-        count_fetched(session, remote, None).await;
+        count_fetched(session, remote).await?;
     }
     Ok(report)
 }

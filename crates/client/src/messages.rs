@@ -1,26 +1,30 @@
 //! Messages between people: small files in `.coffer/messages/NAME` of the sender's home, which is shared with their recipient.
 //! So they are sealed to that person, signed, in order, and there for as long as the sender keeps them.
 //!
-//! Each is named by its number. A file that is sent has its own name as an extended attribute; what has none is a text. What was
-//! read stands in `.coffer/read` of the recipient, as JSON:
+//! Each is named by its number. A file or directory has its original name as an extended attribute; a text has none. Read
+//! marks are stored in `.coffer/read` of the recipient, as JSON:
 //!
 //! ```text
 //! { "read": { "alice": 12, "alice/design": 3 }, "received": { "alice": [9, 11] } }
 //! ```
 
+mod receive;
+mod send;
+
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use coffer_model::name::{FileName, RemotePath, UserName};
-use coffer_model::object::{Kind, Role};
+use coffer_model::object::Kind;
 use serde::{Deserialize, Serialize};
 
-use crate::account::now_ns;
+pub use self::send::Outgoing;
+pub(crate) use self::send::send;
 use crate::content::Content;
+use crate::entries::{Entry, join, or_omit, parse_path};
 use crate::error::ClientError;
-use crate::node::{Found, Secret, open_attributes};
+use crate::node::{Found, Secret};
 use crate::options::PutOptions;
-use crate::progress::Progress;
+use crate::progress::TreeReport;
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
 use crate::shares::MESSAGES;
@@ -28,13 +32,11 @@ use crate::sharing::AccessChange;
 use crate::verify::Listing;
 use crate::verify::SharedRoot;
 
-/// The longest text.
-const TEXT_BYTES_MAX: usize = 4096;
-/// The extended attribute of a file that was sent.
+/// Extended attributes of a message: the name of the file or directory, and the total length of a directory.
 const NAME: &[u8] = b"user.coffer.name";
-/// Messages to one recipient that are kept, and for how long.
+const BYTES: &[u8] = b"user.coffer.bytes";
+/// Messages that are kept per recipient.
 const KEPT: usize = 1000;
-const KEPT_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
 /// The most messages that are given at a time, and bytes of texts in them.
 const GIVEN: usize = 1000;
 const GIVEN_BYTES: usize = 2 << 20;
@@ -42,22 +44,7 @@ const GIVEN_BYTES: usize = 2 << 20;
 const NAMES_MAX: usize = 8 * KEPT;
 /// People of whom it is looked whether the user shares something with them.
 const STRANGERS_MAX: usize = 32;
-/// Old ones that one new message clears away.
-const CLEARED: usize = 64;
-/// How often a number is tried that somebody else takes.
-const ATTEMPTS: u32 = 32;
 const PAGE: u32 = 500;
-
-/// What is sent.
-#[derive(Clone, Copy, Debug)]
-pub enum Outgoing<'a> {
-    /// A text.
-    Text(&'a str),
-    /// A file of this machine.
-    Local(&'a Path),
-    /// A stored file, of which a copy is sent.
-    Stored(&'a RemotePath),
-}
 
 /// A message to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,13 +66,15 @@ pub struct Message {
 pub enum Incoming {
     /// A text.
     Text(String),
-    /// A file.
+    /// A file or directory.
     File {
         /// Where it is.
         path: RemotePath,
         /// Its name, as its sender had it.
         name: FileName,
-        /// Its length.
+        /// Which of the two it is.
+        kind: Kind,
+        /// The total length of its content.
         bytes: u64,
     },
 }
@@ -114,6 +103,32 @@ pub enum Wanted {
     From(UserName),
     /// Files that were not received yet.
     Files,
+    /// All messages from this user, known or not.
+    AllFrom(UserName),
+    /// Files from this user, known or not, that were not received yet.
+    FilesFrom(UserName),
+}
+
+impl Wanted {
+    /// Narrows the selection to one sender, if one is given.
+    #[must_use]
+    pub fn sent_by(self, sender: Option<UserName>) -> Self {
+        let Some(sender) = sender else { return self };
+        match self {
+            Self::New | Self::From(_) => Self::From(sender),
+            Self::All | Self::AllFrom(_) => Self::AllFrom(sender),
+            Self::Files | Self::FilesFrom(_) => Self::FilesFrom(sender),
+        }
+    }
+
+    /// Whether it includes every message that was already read.
+    pub const fn is_all(&self) -> bool {
+        matches!(self, Self::All | Self::AllFrom(_))
+    }
+
+    const fn is_files(&self) -> bool {
+        matches!(self, Self::Files | Self::FilesFrom(_))
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,126 +139,10 @@ struct Marks {
     received: BTreeMap<String, BTreeSet<u64>>,
 }
 
-fn path(text: String) -> Result<RemotePath, ClientError> {
-    text.parse().map_err(|why| ClientError::InvalidName { name: text.clone(), why })
-}
-
-fn folder(from: &UserName, to: &UserName) -> Result<RemotePath, ClientError> {
-    path(format!("/{from}/{MESSAGES}/messages/{to}"))
-}
-
-pub(crate) async fn send(
-    session: &Session,
-    to: &UserName,
-    what: Outgoing<'_>,
-    progress: &dyn Progress,
-) -> Result<u64, ClientError> {
-    if let Outgoing::Text(text) = what
-        && (text.is_empty() || text.len() > TEXT_BYTES_MAX)
-    {
-        let what = format!("a text has 1 to {TEXT_BYTES_MAX} bytes; send a longer one as a file");
-        return Err(ClientError::Invalid { what });
-    }
-    if to == session.name() {
-        return Err(ClientError::Invalid { what: "a message to yourself".to_owned() });
-    }
-    let folder = folder(session.name(), to)?;
-    let sent = match session.list(&folder, false).await {
-        Ok(sent) => sent,
-        Err(ClientError::NotFound { .. }) => Vec::new(),
-        Err(error) => return Err(error),
-    };
-    // Also where the directory is there: the first attempt may have ended before the recipient could open it.
-    if sent.is_empty() {
-        prepare(session, to, &folder).await?;
-    }
-    let numbers = sent.iter().filter_map(|entry| Some((number_of(&entry.name)?, entry)));
-    let mut sent: Vec<_> = numbers.collect();
-    sent.sort_by_key(|(number, _)| *number);
-    // The time in seconds, so that no number comes again after messages were removed.
-    let now = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
-    let mut number = sent.last().map_or(0, |(number, _)| *number + 1).max(now);
-    let mut attempt = 0;
-    loop {
-        let place = path(format!("{folder}/{number:010}"))?;
-        match put(session, &place, what, progress).await {
-            Ok(()) => break,
-            // Another machine of the user was faster.
-            Err(ClientError::Exists { .. } | ClientError::Conflict { .. })
-                if attempt < ATTEMPTS =>
-            {
-                (number, attempt) = (number + 1, attempt + 1);
-            }
-            Err(error) => return Err(error),
-        }
-    }
-    session.notify(to).await;
-    let oldest = now_ns().saturating_sub(KEPT_NS);
-    let over = sent.len().saturating_sub(KEPT);
-    let is_old = |(place, (_, entry)): &(usize, (u64, &crate::EntryInfo))| {
-        *place < over || entry.stat.mtime_ns < oldest
-    };
-    for (_, (_, old)) in sent.into_iter().enumerate().filter(is_old).take(CLEARED) {
-        let old = folder.join(old.name.clone());
-        let old = old.map_err(|why| ClientError::invalid_name("a message", why))?;
-        if let Err(error) = session.remove(&old, false).await {
-            tracing::debug!(%error, "an old message stays");
-        }
-    }
-    Ok(number)
-}
-
-async fn put(
-    session: &Session,
-    place: &RemotePath,
-    what: Outgoing<'_>,
-    progress: &dyn Progress,
-) -> Result<(), ClientError> {
-    let named = |name: &[u8]| PutOptions {
-        xattrs: Some(vec![(NAME.to_vec(), name.to_vec())]),
-        // When it was sent, not when it was made.
-        mtime_ns: Some(now_ns()),
-        if_version: Some(0),
-        ..PutOptions::standard()
-    };
-    match what {
-        Outgoing::Text(text) => {
-            let options = PutOptions { if_version: Some(0), ..PutOptions::standard() };
-            session.put_bytes(text.as_bytes(), place, &options).await?;
-        }
-        Outgoing::Local(file) => {
-            let name = file.file_name().map(|name| name.to_string_lossy().into_owned());
-            let name = name.unwrap_or_default();
-            session.put_file(file, place, &named(name.as_bytes()), progress).await?;
-        }
-        Outgoing::Stored(from) => {
-            let name = from.names().last().map_or("", FileName::as_str);
-            session.copy_as(from, place, &named(name.as_bytes()), progress).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Makes the directory of messages to somebody, which only that person and the user can open.
-async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Result<(), ClientError> {
-    // Whoever it is has to be there before anything is made.
-    session.meet(to).await?;
-    let top = path(format!("/{}/{MESSAGES}", session.name()))?;
-    match session.list(&top, false).await {
-        Ok(entries) => {
-            let is_ours = |name: &str| matches!(name, "messages" | "read");
-            if !entries.iter().all(|entry| is_ours(entry.name.as_str())) {
-                let what = format!("{top}, which has other things in it than messages; rename it");
-                return Err(ClientError::Exists { what });
-            }
-        }
-        Err(ClientError::NotFound { .. }) => session.mkdir(&top, false).await?,
-        Err(error) => return Err(error),
-    }
-    session.change_access(&top, &AccessChange::Restrict(true)).await?;
-    session.mkdir(folder, true).await?;
-    let change = AccessChange::Give { user: to.clone(), role: Role::Reader, until: None };
-    session.change_access(folder, &change).await.map(drop)
+/// Turns the first failure in a tree, preferably a failed verification, into an error.
+fn require_complete(report: TreeReport) -> Result<(), ClientError> {
+    let errors = report.failures.into_iter().map(|(_, error)| error);
+    errors.min_by_key(|error| !error.is_verification_failure()).map_or(Ok(()), Err)
 }
 
 fn number_of(name: &FileName) -> Option<u64> {
@@ -253,12 +152,12 @@ fn number_of(name: &FileName) -> Option<u64> {
 }
 
 pub(crate) async fn inbox(session: &Session, wanted: &Wanted) -> Result<Inbox, ClientError> {
-    let marks_at = path(format!("/{}/{MESSAGES}/read", session.name()))?;
+    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
     let mut attempts = session.attempts(marks_at.to_string());
     loop {
         let (mut marks, version) = read_marks(session, &marks_at).await?;
         let mut inbox = gather(session, wanted, &mut marks).await?;
-        if matches!(wanted, Wanted::All | Wanted::Files) || inbox.messages.is_empty() {
+        if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
             inbox.is_noted = true;
             return Ok(inbox);
         }
@@ -269,7 +168,9 @@ pub(crate) async fn inbox(session: &Session, wanted: &Wanted) -> Result<Inbox, C
                 attempts.next_attempt().await?;
                 continue;
             }
-            Err(error) if error.is_temporary() => return Err(error),
+            Err(error) if error.is_temporary() || error.is_verification_failure() => {
+                return Err(error);
+            }
             Err(error) => tracing::warn!(%error, "it is not noted which messages were read"),
         }
         return Ok(inbox);
@@ -278,7 +179,7 @@ pub(crate) async fn inbox(session: &Session, wanted: &Wanted) -> Result<Inbox, C
 
 /// Notes that a file was received, so that it is not fetched again.
 pub(crate) async fn note_received(session: &Session, message: &Message) -> Result<(), ClientError> {
-    let marks_at = path(format!("/{}/{MESSAGES}/read", session.name()))?;
+    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
     let key = key_of(&message.from, message.group.as_ref());
     let mut attempts = session.attempts(marks_at.to_string());
     loop {
@@ -322,7 +223,9 @@ async fn write_marks(
         && let Some((top, _)) = at.split()
     {
         match session.mkdir(&top, false).await {
-            Ok(()) => session.change_access(&top, &AccessChange::Restrict(true)).await.map(drop)?,
+            Ok(()) => {
+                session.change_access(&top, &AccessChange::Restrict(true)).await?;
+            }
             Err(ClientError::Exists { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -341,7 +244,7 @@ async fn gather(
     session.forget_shares();
     let roots = session.listed_roots().await?;
     let mut inbox = Inbox::default();
-    let own = path(format!("/{}/{MESSAGES}/messages", session.name()))?;
+    let own = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
     let written_to = match session.list(&own, false).await {
         Ok(entries) => entries.into_iter().map(|entry| entry.name.to_string()).collect(),
         Err(ClientError::NotFound { .. }) => Vec::new(),
@@ -349,35 +252,38 @@ async fn gather(
     };
     let mut strangers = 0;
     for root in roots.iter().filter(|root| root.has_messages()) {
-        let Some(to) = root.path.names().get(2) else { continue };
+        let [_, _, to] = root.path.names() else { continue };
         let Ok(to) = to.as_str().parse::<UserName>() else { continue };
         let group = Some(to).filter(|to| to != session.name());
+        // The sender names the directory; only its access list shows that it is addressed to a group.
+        if group.is_some() && group != root.group {
+            continue;
+        }
         let key = key_of(&root.owner, group.as_ref());
         let seen = marks.read.get(&key).copied().unwrap_or(0);
         let received = marks.received.get(&key);
         let is_wanted = |number: u64| match wanted {
             Wanted::New | Wanted::From(_) => number > seen,
-            Wanted::Files => received.is_none_or(|received| !received.contains(&number)),
-            Wanted::All => true,
-        };
-        let found = match messages_in(session, root, group, wanted, is_wanted).await {
-            Ok(found) => found,
-            Err(error) if error.is_temporary() => return Err(error),
-            // One sender must not hide the others.
-            Err(error) => {
-                tracing::warn!(%error, from = %root.owner, "messages cannot be read");
-                continue;
+            Wanted::Files | Wanted::FilesFrom(_) => {
+                received.is_none_or(|received| !received.contains(&number))
             }
+            Wanted::All | Wanted::AllFrom(_) => true,
         };
+        let found = messages_in(session, root, group, wanted, is_wanted).await;
+        let found = or_omit(session, &root.path, found)?;
         if found.is_empty() {
             continue;
         }
         let is_known = marks.read.contains_key(&key)
+            || received.is_some()
             || written_to.iter().any(|name| name == root.owner.as_str())
-            || strangers < STRANGERS_MAX && shares_with(session, root).await?;
+            || strangers < STRANGERS_MAX
+                && or_omit(session, &root.path, shares_with(session, root).await)?;
         strangers += usize::from(!is_known);
         let is_asked_for = match wanted {
-            Wanted::From(from) => *from == root.owner,
+            Wanted::From(from) | Wanted::AllFrom(from) | Wanted::FilesFrom(from) => {
+                *from == root.owner
+            }
             Wanted::New | Wanted::All | Wanted::Files => is_known,
         };
         if is_asked_for {
@@ -387,7 +293,7 @@ async fn gather(
             *inbox.unknown.entry(root.owner.clone()).or_default() += count;
         }
     }
-    cut(&mut inbox, *wanted == Wanted::All);
+    cut(&mut inbox, wanted.is_all());
     if matches!(wanted, Wanted::New | Wanted::From(_)) {
         for message in &inbox.messages {
             marks.read.insert(key_of(&message.from, message.group.as_ref()), message.number);
@@ -439,25 +345,22 @@ async fn messages_in(
             let what = format!("more than {NAMES_MAX} messages of one sender");
             return Err(ClientError::Unsupported { what });
         }
-        for found in page.into_iter().filter(|found| found.kind() == Kind::File) {
+        for found in page.into_iter().filter(|found| found.kind() != Kind::Symlink) {
             if let Some(number) = number_of(&found.name).filter(|number| is_wanted(*number)) {
                 chosen.insert(number, found);
             }
             if chosen.len() > GIVEN {
-                let _ = if *wanted == Wanted::All { chosen.pop_first() } else { chosen.pop_last() };
+                let _ = if wanted.is_all() { chosen.pop_first() } else { chosen.pop_last() };
             }
         }
     }
     let mut messages = Vec::new();
     for (number, found) in chosen {
-        match opened(session, root, &group, number, &found) {
-            Ok(message) => messages.push(message),
-            // Its sender may have made it so; the others are there all the same.
-            Err(error) => tracing::warn!(%error, from = %root.owner, "a message cannot be opened"),
-        }
+        let message = opened(session, root, &group, number, &found).map(Some);
+        messages.extend(or_omit(session, &root.path, message)?);
     }
     let is_file = |message: &Message| matches!(message.content, Incoming::File { .. });
-    messages.retain(|message| *wanted != Wanted::Files || is_file(message));
+    messages.retain(|message| !wanted.is_files() || is_file(message));
     Ok(messages)
 }
 
@@ -468,32 +371,29 @@ fn opened(
     number: u64,
     found: &Found,
 ) -> Result<Message, ClientError> {
-    let place = root.path.join(found.name.clone());
-    let place = place.map_err(|why| ClientError::invalid_name(found.name.as_str(), why))?;
-    let content = Content::current(session, found, &place.to_string())?;
-    let attrs = match &found.attrs {
-        Some(attrs) => {
-            let (cluster, key) = (&session.connection().cluster, found.secret.keys()?);
-            Some(open_attributes(cluster, found.inode(), key, attrs)?)
-        }
-        None => None,
+    let attrs = found.attrs.as_ref().map(|attrs| attrs.author);
+    let signers = [Some(found.author), attrs, found.head.as_ref().map(|head| head.author)];
+    if signers.into_iter().flatten().any(|signer| Some(signer) != root.vault.owner()) {
+        return Err(ClientError::tampered(format!(
+            "message {number} is not signed by {}",
+            root.owner
+        )));
+    }
+    let entry = Entry::of(session, join(&root.path, &found.name)?, found)?;
+    let (kind, time_ns) = (entry.stat.kind, entry.stat.mtime_ns);
+    let file = |bytes| {
+        // An invalid name, such as one with a slash, is replaced by the number.
+        let name = entry.attribute(NAME).unwrap_or_else(|| found.name.clone());
+        Incoming::File { path: entry.path.clone(), name, kind, bytes }
     };
-    let name = attrs.as_ref().and_then(|attrs| attrs.xattrs.get(NAME));
-    let name = name.map(|name| String::from_utf8_lossy(name).into_owned());
-    let incoming = match (name, &content.inline) {
-        (None, Some(text)) => Incoming::Text(String::from_utf8_lossy(text).into_owned()),
-        (name, _) => {
-            // A name that leads elsewhere is none.
-            let named = name.and_then(|name| name.parse().ok());
-            let name = named.unwrap_or_else(|| found.name.clone());
-            Incoming::File { path: place, name, bytes: content.length }
+    let content = if kind == Kind::Directory {
+        file(entry.attribute(BYTES).unwrap_or(0))
+    } else {
+        let content = Content::current(session, found, &entry.path.to_string())?;
+        match (entry.xattrs.get(NAME), &content.inline) {
+            (None, Some(text)) => Incoming::Text(String::from_utf8_lossy(text).into_owned()),
+            _ => file(content.length),
         }
     };
-    Ok(Message {
-        from: root.owner.clone(),
-        group: group.clone(),
-        number,
-        time_ns: content.mtime_ns,
-        content: incoming,
-    })
+    Ok(Message { from: root.owner.clone(), group: group.clone(), number, time_ns, content })
 }

@@ -1,122 +1,91 @@
-//! What people publish: the directory `public` in their homes, which everybody in the cluster can read, and every server too.
-//! Names and texts are searched on this machine.
+//! Publishing: the directory `public` in a home, which every user and every server can read. Each entry directly in it is a
+//! publication.
+//!
+//! A publication is updated in place, so it keeps its inode and with it its download count.
+
+mod search;
+mod update;
+
+use std::collections::BTreeSet;
 
 use coffer_crypto::content::Attrs;
 use coffer_model::id::InodeId;
-use coffer_model::name::{FileName, RemotePath, UserName};
-use coffer_model::object::Kind;
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::{Kind, Role};
 use coffer_model::op::Op;
-use coffer_proto::FILES_PER_FIND;
-use coffer_proto::v1 as pb;
-use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+pub use self::search::Published;
+pub(crate) use self::search::search;
+use self::update::{Pair, update};
 use crate::change::PlannedOp;
+use crate::entries::{Entry, join, parse_path, tree_size};
 use crate::error::ClientError;
-use crate::node::{Found, Secret, open_attributes};
+use crate::options::Guards;
 use crate::progress::Progress;
-use crate::resolve::attrs_and_head;
 use crate::session::Session;
-use crate::verify::Listing;
-use crate::verify::SharedRoot;
-use crate::verify::id_bytes;
+use crate::sharing::AccessGrant;
 
 /// The name of the directory.
 const PUBLIC: &str = "public";
-/// The longest text about something.
+/// The longest description.
 const ABOUT_BYTES_MAX: usize = 1000;
-/// Extended attributes of what is published: what its publisher says of it, and how much is in a directory.
+/// Extended attributes of a publication: its description, and the totals of a directory.
 const ABOUT: &[u8] = b"user.coffer.about";
 const BYTES: &[u8] = b"user.coffer.bytes";
 const FILES: &[u8] = b"user.coffer.files";
-/// Directories that are looked at together.
-const AT_ONCE: usize = 8;
-/// Names on a page of a directory.
-const PAGE: u32 = 500;
-/// Names that are listed before something is published.
+/// The inode a publication was copied from; its own inode if it was moved and is the only copy.
+const SOURCE: &[u8] = b"user.coffer.source";
+/// The most paths in each list of a preview.
 const NAMES_MAX: usize = 10_000;
 
-/// Something that everybody may fetch.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Published {
-    /// Where it is.
-    pub path: RemotePath,
-    /// Who has published it.
-    pub user: UserName,
-    /// What it is.
-    pub kind: Kind,
-    /// What the publisher says of it.
-    pub about: String,
-    /// Bytes of all files.
-    pub bytes: u64,
-    /// How many files it has.
-    pub files: u64,
-    /// How many users have fetched it.
-    pub downloads: u64,
-    inode: InodeId,
-}
-
-/// How something is published.
+/// How an item is published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublishOptions {
-    /// What people read of it in a search; none leaves what there is.
+    /// The description shown in search results; none keeps the previous one.
     pub about: Option<String>,
-    /// Whether it leaves its place, instead of being copied.
+    /// Whether the item is moved instead of copied.
     pub moves: bool,
+    /// Whether a publication of the same name from another source may be replaced.
+    pub replace: bool,
 }
 
-fn join(path: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
-    path.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
+/// The effects of publishing an item. Each list has at most 10,000 paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PublishPreview {
+    /// Paths that are public afterwards, including other publications.
+    pub visible: BTreeSet<String>,
+    /// Published paths that are removed.
+    pub removed: BTreeSet<String>,
 }
 
-/// The public directory of somebody.
-fn public_of(user: &UserName) -> Result<RemotePath, ClientError> {
-    let path = format!("/{user}/{PUBLIC}");
-    path.parse().map_err(|why| ClientError::InvalidName { name: path.clone(), why })
+/// A request to publish that passed every check.
+struct Plan {
+    /// The snapshot from which the source is read.
+    snapshot: Session,
+    source: Entry,
+    previous: Option<Entry>,
+    target: RemotePath,
+    preview: PublishPreview,
 }
 
-/// Where something is once it is published.
-fn published_at(session: &Session, path: &RemotePath) -> Result<RemotePath, ClientError> {
-    let public = public_of(session.name())?;
-    let Some(name) = path.names().last() else {
-        let what = format!("{path} is a whole home; publish a file or directory in it");
-        return Err(ClientError::Invalid { what });
-    };
-    if public.contains(path) || path.contains(&public) {
-        let what = format!("{path} is published already, or has what is published in it");
-        return Err(ClientError::Invalid { what });
-    }
-    join(&public, name)
-}
-
-/// All names that everybody sees once a path is published, with those that are there already; of very many the first.
-pub(crate) async fn visible_names(
+pub(crate) async fn preview(
     session: &Session,
     path: &RemotePath,
-) -> Result<Vec<String>, ClientError> {
-    let to = published_at(session, path)?;
-    let mut names = Vec::new();
+    options: &PublishOptions,
+) -> Result<PublishPreview, ClientError> {
+    let Plan { target, mut preview, .. } = Plan::new(session, path, options).await?;
     let public = public_of(session.name())?;
-    for (start, shown_as) in [(path, &to), (&public, &public)] {
-        let (first, mut walk) = match session.walk_tree(start, usize::MAX).await {
-            Err(ClientError::NotFound { .. }) if start == &public => continue,
-            walk => walk?,
-        };
-        let shown = |path: &RemotePath| {
-            let below = path.names().get(start.names().len()..).unwrap_or_default();
-            let below: String = below.iter().map(|name| format!("/{name}")).collect();
-            format!("{shown_as}{below}")
-        };
-        names.push(shown(&first.path));
-        while let Some(visit) = walk.next().await? {
-            if names.len() >= NAMES_MAX {
-                return Ok(names);
-            }
-            names.push(shown(&visit.path));
+    add(&mut preview.visible, &public);
+    let mut pending = Vec::from_iter(existing(session, &public).await?);
+    while preview.visible.len() < NAMES_MAX
+        && let Some(entry) = pending.pop()
+    {
+        if entry.path != target {
+            add(&mut preview.visible, &entry.path);
+            pending.extend(entry.children(session, NAMES_MAX).await?);
         }
     }
-    names.sort_unstable();
-    names.dedup();
-    Ok(names)
+    Ok(preview)
 }
 
 pub(crate) async fn publish(
@@ -125,166 +94,199 @@ pub(crate) async fn publish(
     options: &PublishOptions,
     progress: &dyn Progress,
 ) -> Result<RemotePath, ClientError> {
-    let to = published_at(session, path)?;
-    if options.about.as_ref().is_some_and(|about| about.len() > ABOUT_BYTES_MAX) {
-        let what = format!("a text about something has at most {ABOUT_BYTES_MAX} bytes");
-        return Err(ClientError::Invalid { what });
-    }
-    let stat = session.stat(path).await?;
+    let mut plan = Plan::new(session, path, options).await?;
     session.open_to_everybody(&public_of(session.name())?).await?;
-    // What a directory has lost since must not stay.
-    match session.stat(&to).await {
-        Ok(former) if former.kind == Kind::Directory || former.kind != stat.kind => {
-            session.remove(&to, true).await?;
-        }
-        Ok(_) | Err(ClientError::NotFound { .. }) => {}
-        Err(error) => return Err(error),
-    }
-    if options.moves {
-        session.rename(path, &to).await?;
+    let is_renamed = options.moves && plan.previous.is_none();
+    if is_renamed {
+        let guards = Guards { source: None, target: Some(String::new()) };
+        session.rename_if(path, &plan.target, &guards).await?;
     } else {
-        session.copy(path, &to, true, progress).await?;
-    }
-    let (mut bytes, mut files) = (0u64, 0u64);
-    if stat.kind == Kind::Directory {
-        let (_, mut walk) = session.walk_tree(&to, usize::MAX).await?;
-        while let Some(visit) = walk.next().await? {
-            if visit.stat.kind == Kind::File {
-                (bytes, files) = (bytes + visit.stat.length, files + 1);
-            }
+        if plan.previous.is_some() {
+            // Opening the directory to everybody may have rotated its keys.
+            plan.previous = existing(session, &plan.target).await?;
         }
+        update(session, &plan.snapshot, plan.root(), progress).await?;
     }
-    let is_directory = stat.kind == Kind::Directory;
-    let about = options.about.clone();
-    if is_directory || about.is_some() {
-        let describe = move |attrs: &mut Attrs| {
-            let mut set = |name: &[u8], value: &str| {
-                // Where there is no room left for it, the files are published all the same.
-                let _ = attrs.xattrs.insert(name, value.as_bytes());
-            };
-            if let Some(about) = &about {
-                set(ABOUT, about);
-            }
-            if is_directory {
-                set(BYTES, &bytes.to_string());
-                set(FILES, &files.to_string());
-            }
-        };
-        session.set_attributes(&to, describe).await?;
+    plan.describe(session, options).await?;
+    if options.moves && !is_renamed {
+        session.remove(path, true).await?;
     }
-    Ok(to)
+    Ok(plan.target)
 }
 
-/// Takes something out of the public directory, by its name there or its whole path.
+/// Removes an item from the public directory, given its name there or its full path.
 pub(crate) async fn unpublish(session: &Session, what: &str) -> Result<RemotePath, ClientError> {
     let public = public_of(session.name())?;
-    let invalid = |why| ClientError::InvalidName { name: what.to_owned(), why };
-    let path: RemotePath = if what.starts_with('/') {
-        what.parse().map_err(invalid)?
+    let path = if what.starts_with('/') {
+        parse_path(what.to_owned())?
     } else {
         join(&public, &what.parse().map_err(|why| ClientError::invalid_name(what, why))?)?
     };
     if !public.contains(&path) || path == public {
-        let what = format!("{path} is not in {public}, so it is not published");
-        return Err(ClientError::Invalid { what });
+        return Err(ClientError::InvalidArgument {
+            field: "path",
+            rule: "must be inside your public directory",
+        });
     }
     session.remove(&path, true).await?;
     Ok(path)
 }
 
-/// What people have published that has all of the words in it.
-pub(crate) async fn search(session: &Session, words: &str) -> Result<Vec<Published>, ClientError> {
-    session.forget_shares();
-    let roots = session.listed_public_roots().await?;
-    let listed = stream::iter(roots.iter().cloned()).map(|root| async move {
-        let owner = root.owner.clone();
-        listed_in(session, root).await.or_else(|error| {
-            if error.is_temporary() {
-                return Err(error);
-            }
-            // One that does not hold must not hide the others.
-            tracing::warn!(%error, user = %owner, "what somebody has published cannot be read");
-            Ok(Vec::new())
-        })
-    });
-    let found: Vec<Vec<Published>> = listed.buffer_unordered(AT_ONCE).try_collect().await?;
-    let words: Vec<String> = words.split_whitespace().map(str::to_lowercase).collect();
-    let fits = |item: &Published| {
-        let text = format!("{} {}", item.path, item.about).to_lowercase();
-        words.iter().all(|word| text.contains(word))
+/// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
+/// download must not fail over a counter.
+pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let is_publication =
+        |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
+    let publication = path.prefixes().find(is_publication);
+    let Some(publication) = publication.filter(|_| path.home() != Some(session.name())) else {
+        return Ok(());
     };
-    let mut found: Vec<Published> = found.into_iter().flatten().filter(fits).collect();
-    found.sort_by_cached_key(|item| item.path.to_string());
-    count_downloads(session, &mut found).await?;
-    Ok(found)
-}
-
-async fn listed_in(session: &Session, root: SharedRoot) -> Result<Vec<Published>, ClientError> {
-    let Secret::Directory(directory) = &root.secret else { return Ok(Vec::new()) };
-    let mut listing = Listing::of(directory.clone(), attrs_and_head(), false, PAGE);
-    let mut items = Vec::new();
-    while let Some(page) = listing.next_page_of_any(session).await? {
-        for found in page {
-            items.push(item(session, &root, &found)?);
-        }
-    }
-    Ok(items)
-}
-
-fn item(session: &Session, root: &SharedRoot, found: &Found) -> Result<Published, ClientError> {
-    let cluster = &session.connection().cluster;
-    let attrs = match &found.attrs {
-        Some(attrs) => Some(open_attributes(cluster, found.inode(), found.secret.keys()?, attrs)?),
-        None => None,
+    let counted = async {
+        let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
+        session.changes()?.apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new())).await
     };
-    let text = |name: &[u8]| {
-        let value = attrs.as_ref().and_then(|attrs| attrs.xattrs.get(name)).unwrap_or_default();
-        String::from_utf8_lossy(value).into_owned()
-    };
-    let number = |name| text(name).parse().unwrap_or(0);
-    let stat = session.describe(found)?;
-    let is_directory = stat.kind == Kind::Directory;
-    Ok(Published {
-        path: join(&root.path, &found.name)?,
-        user: root.owner.clone(),
-        kind: stat.kind,
-        about: text(ABOUT),
-        bytes: if is_directory { number(BYTES) } else { stat.length },
-        files: if is_directory { number(FILES) } else { 1 },
-        downloads: 0,
-        inode: found.inode(),
-    })
-}
-
-async fn count_downloads(session: &Session, found: &mut [Published]) -> Result<(), ClientError> {
-    for some in found.chunks_mut(FILES_PER_FIND) {
-        let file = |item: &Published| pb::VersionOfFile { inode: id_bytes(item.inode), version: 0 };
-        let files = some.iter().map(file).collect();
-        let request = pb::FindSourcesRequest { files, fetching: false };
-        let answer = session.find_sources(request).await?;
-        for (item, told) in some.iter_mut().zip(answer.files) {
-            item.downloads = told.downloads;
-        }
+    match Box::pin(counted).await {
+        Ok(Ok(_)) => {}
+        Err(error) if error.is_verification_failure() => return Err(error),
+        Ok(Err(_)) | Err(_) => tracing::debug!("the download was not counted"),
     }
     Ok(())
 }
 
-/// Counts that the user has fetched something, if it is published. Nobody is kept from a file by a number.
-pub(crate) async fn count_fetched(session: &Session, path: &RemotePath, inode: Option<InodeId>) {
-    let is_item = path.names().len() == 2 && path.names()[0].as_str() == PUBLIC;
-    if !is_item || path.home() == Some(session.name()) {
-        return;
-    }
-    let counted = async {
-        let inode = match inode {
-            Some(inode) => inode,
-            None => session.stat(path).await?.inode.ok_or(ClientError::Stopped)?,
+impl Plan {
+    async fn new(
+        session: &Session,
+        path: &RemotePath,
+        options: &PublishOptions,
+    ) -> Result<Self, ClientError> {
+        let invalid = |field, rule| Err(ClientError::InvalidArgument { field, rule });
+        let public = public_of(session.name())?;
+        let Some(name) = path.names().last() else {
+            return invalid("path", "must be a file or directory inside a home");
         };
-        let op = PlannedOp::new(Op::CountDownload { inode }, Vec::new());
-        let outcome = session.changes()?.apply(op).await?;
-        outcome.map_err(|rejection| ClientError::rejected(rejection, &path.to_string()))
+        if public.contains(path) {
+            return invalid("path", "is already published");
+        }
+        if options.about.as_ref().is_some_and(|about| about.len() > ABOUT_BYTES_MAX) {
+            return invalid("about", "must be at most 1,000 bytes");
+        }
+        require_admin(session, path).await?;
+        if options.moves && path.home() != Some(session.name()) {
+            return Err(ClientError::CrossHome { what: path.to_string() });
+        }
+        let (target, snapshot) = (join(&public, name)?, session.snapshot(path).await?);
+        let (source, previous) =
+            (Entry::at(&snapshot, path).await?, existing(session, &target).await?);
+        let mut plan =
+            Self { snapshot, source, previous, target, preview: PublishPreview::default() };
+        plan.compare(session).await?;
+        if !options.replace && !plan.is_update(session).await? {
+            let what = format!("a different publication at {}", plan.target);
+            return Err(ClientError::Exists { what });
+        }
+        Ok(plan)
+    }
+
+    fn root(&self) -> Pair {
+        let (source, published) = (Some(self.source.clone()), self.previous.clone());
+        Pair { target: self.target.clone(), source, published }
+    }
+
+    /// Fills the preview, and checks that the user may publish every share inside the source.
+    async fn compare(&mut self, session: &Session) -> Result<(), ClientError> {
+        let mut pending = vec![self.root()];
+        while let Some(pair) = pending.pop() {
+            if let Some(source) = &pair.source {
+                if source.is_share {
+                    require_admin(session, &source.path).await?;
+                }
+                if source.is_closed {
+                    return Err(ClientError::Denied {
+                        what: format!("{} is not shared with you", source.path),
+                    });
+                }
+                add(&mut self.preview.visible, &pair.target);
+            }
+            if pair.source.is_none() || pair.changes_kind() {
+                add(&mut self.preview.removed, &pair.target);
+            }
+            pending.extend(pair.children(session, &self.snapshot).await?);
+        }
+        Ok(())
+    }
+
+    /// Whether the previous publication, if any, is a copy of this item or of an earlier item at its path.
+    async fn is_update(&self, session: &Session) -> Result<bool, ClientError> {
+        let Some(previous) = &self.previous else { return Ok(true) };
+        Ok(match previous.attribute::<InodeId>(SOURCE) {
+            // The source is unknown. Overwritten files keep their versions, so only a removal loses data.
+            None => self.preview.removed.is_empty(),
+            source if source == self.source.stat.inode => true,
+            source if source == previous.stat.inode => false,
+            Some(source) => session.inodes_of(&self.source.path).await?.contains(&source),
+        })
+    }
+
+    /// Stores the description, source and totals of the publication, where they changed.
+    async fn describe(
+        &self,
+        session: &Session,
+        options: &PublishOptions,
+    ) -> Result<(), ClientError> {
+        let published = Entry::at(session, &self.target).await?;
+        let about = options.about.clone().or_else(|| self.previous.as_ref()?.attribute(ABOUT));
+        let source = if options.moves { &published } else { &self.source };
+        let mut values = Vec::from_iter(source.stat.inode.map(|inode| (SOURCE, inode.to_string())));
+        values.extend(about.map(|about| (ABOUT, about)));
+        if published.stat.kind == Kind::Directory {
+            let (bytes, files) = tree_size(session, &self.target).await?;
+            values.extend([(BYTES, bytes.to_string()), (FILES, files.to_string())]);
+        }
+        values.retain(|(name, value)| published.xattrs.get(name) != Some(value.as_bytes()));
+        if values.is_empty() {
+            return Ok(());
+        }
+        let describe = |attrs: &mut Attrs| {
+            for (name, value) in &values {
+                // A file whose own attributes leave no space is still published.
+                let _ = attrs.xattrs.insert(name, value.as_bytes());
+            }
+        };
+        session.set_attributes(&self.target, describe).await
+    }
+}
+
+/// Publishing shares an item with everybody, so it needs the same role as sharing.
+async fn require_admin(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    if path.home() == Some(session.name()) {
+        return Ok(());
+    }
+    let (grants, groups) = (session.access(path).await?, session.groups().await?);
+    let is_own = |grant: &AccessGrant| {
+        grant.user == *session.name()
+            || groups.iter().any(|group| group.is_admin && group.name == grant.user)
     };
-    if let Err(error) = counted.await {
-        tracing::debug!(%error, "the download is not counted");
+    if grants.iter().any(|grant| grant.role == Role::Admin && is_own(grant)) {
+        return Ok(());
+    }
+    Err(ClientError::Denied {
+        what: format!("only the owner or an admin of {path} can publish it"),
+    })
+}
+
+fn public_of(user: &UserName) -> Result<RemotePath, ClientError> {
+    parse_path(format!("/{user}/{PUBLIC}"))
+}
+
+async fn existing(session: &Session, path: &RemotePath) -> Result<Option<Entry>, ClientError> {
+    match Entry::at(session, path).await {
+        Err(ClientError::NotFound { .. }) => Ok(None),
+        entry => entry.map(Some),
+    }
+}
+
+fn add(paths: &mut BTreeSet<String>, path: &RemotePath) {
+    if paths.len() < NAMES_MAX {
+        paths.insert(path.to_string());
     }
 }

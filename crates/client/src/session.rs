@@ -27,7 +27,7 @@ use crate::names::Page;
 use crate::options::{GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions};
 use crate::past::Moment;
 use crate::progress::{Progress, Report, TreeReport};
-use crate::published::{PublishOptions, Published};
+use crate::published::{PublishOptions, PublishPreview, Published};
 use crate::relink::AccessEffect;
 use crate::restore_tree::{SetBack, SetBackMode};
 use crate::sharing::SharedItem;
@@ -245,9 +245,13 @@ impl Session {
 
     // -- Publishing, and messages ---------------------------------------------------------------------
 
-    /// All names that everybody sees once a path is published, with those that are there already.
-    pub async fn visible_names(&self, path: &RemotePath) -> Result<Vec<String>, ClientError> {
-        published::visible_names(self, path).await
+    /// Checks a request to publish and returns its effects, without changing anything.
+    pub async fn preview_publish(
+        &self,
+        path: &RemotePath,
+        options: &PublishOptions,
+    ) -> Result<PublishPreview, ClientError> {
+        published::preview(self, path, options).await
     }
 
     /// Copies a file or directory to where everybody in the cluster, and every server, can read it. Gives its new path.

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coffer_client::progress::Report;
-use coffer_client::{ClientError, EntryInfo, Gone, How, Moment, Stat, TrashItem, VersionInfo};
+use coffer_client::{
+    ClientError, EntryInfo, Gone, How, Moment, Session, Stat, TrashItem, VersionInfo,
+};
 use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
@@ -43,9 +45,8 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
 pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
-        E::NotFound { .. } | E::UnknownUser { .. } => {
-            (Code::NotFound, "FILE_NOT_FOUND", "there is nothing there")
-        }
+        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "there is nothing there"),
+        E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no user or group has this name"),
         E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name is in use"),
         E::Conflict { .. } => {
             (Code::Aborted, "VERSION_CONFLICT", "it was changed by somebody else meanwhile")
@@ -67,6 +68,10 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         E::InvalidName { why, .. } => return invalid("PATH_INVALID", &why.to_string()),
         E::Invalid { .. } => {
             (Code::InvalidArgument, "ARGUMENT_INVALID", "an argument cannot be used")
+        }
+        E::InvalidArgument { field, .. } => {
+            let facts = [("field", (*field).to_owned())];
+            return status(Code::InvalidArgument, "ARGUMENT_INVALID", &error.to_string(), &facts);
         }
         E::CrossHome { .. } => {
             (Code::FailedPrecondition, "OTHER_HOME", "nothing moves to another home; copy it")
@@ -146,6 +151,15 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         _ => (Code::Internal, "ENGINE_FAILED", "the gateway could not do it"),
     };
     status(code, reason, message, &[])
+}
+
+/// Describes the items that a tolerant session omitted from a listing.
+pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
+    let skipped = session.skipped();
+    if !skipped.is_empty() {
+        tracing::warn!(count = skipped.len(), "items of a listing failed verification");
+    }
+    skipped.iter().map(ToString::to_string).collect()
 }
 
 /// What a put led to, and the digest of what was put.

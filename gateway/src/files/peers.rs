@@ -1,12 +1,15 @@
 //! Who is online, what people publish, and messages, for users in gateway custody.
 
 use coffer_client::{
-    Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, Silent, Wanted,
+    ClientError, Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, Silent,
+    Wanted,
 };
 use coffer_proto::v1 as pb;
-use tonic::{Request, Response, Status};
+use coffer_service::status::status;
+use tonic::{Code, Request, Response, Status};
 
-use super::answers::{invalid, kind, remote_path, timestamp_ms, user_name};
+use super::answers::{invalid, kind, remote_path, timestamp_ms, user_name, verification_failures};
+use super::paging::page_by_path;
 use super::{Call, Files, page_size};
 
 fn item(item: Published) -> pb::PublishedItem {
@@ -22,10 +25,12 @@ fn item(item: Published) -> pb::PublishedItem {
 }
 
 fn message(message: Message) -> pb::Message {
-    let (content, name, bytes) = match message.content {
-        Incoming::Text(text) => (pb::message::Content::Text(text), String::new(), 0),
-        Incoming::File { path, name, bytes } => {
-            (pb::message::Content::Path(path.exact()), name.as_str().to_owned(), bytes)
+    let (content, name, file_kind, bytes) = match message.content {
+        Incoming::Text(text) => {
+            (pb::message::Content::Text(text), String::new(), pb::FileKind::Unspecified, 0)
+        }
+        Incoming::File { path, name, kind: sent, bytes } => {
+            (pb::message::Content::Path(path.exact()), name.as_str().to_owned(), kind(sent), bytes)
         }
     };
     let ms = u64::try_from(message.time_ns / 1_000_000).unwrap_or_default();
@@ -36,7 +41,8 @@ fn message(message: Message) -> pb::Message {
         name,
         bytes,
         content: Some(content),
-        ..Default::default()
+        group: message.group.map(|group| group.to_string()).unwrap_or_default(),
+        kind: file_kind.into(),
     }
 }
 
@@ -65,17 +71,24 @@ impl Files {
     ) -> Result<Response<pb::PublishResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
-        let names = session.visible_names(&path).await;
-        let names = names.map_err(|error| self.refused(&hash, &error))?;
-        if message.names_only {
-            let path = String::new();
-            return Ok(Response::new(pb::PublishResponse { path, names, ..Default::default() }));
-        }
-        let about = Some(message.about).filter(|about| !about.is_empty());
-        let options = PublishOptions { about, ..PublishOptions::default() };
-        let published = session.publish(&path, &options, &Silent).await;
-        let path = published.map_err(|error| self.refused(&hash, &error))?.exact();
-        Ok(Response::new(pb::PublishResponse { path, names, ..Default::default() }))
+        let about = Some(message.about).filter(|about| message.clear_about || !about.is_empty());
+        let options = PublishOptions { about, moves: message.r#move, replace: message.replace };
+        let preview = session.preview_publish(&path, &options).await.map_err(|error| match error {
+            ClientError::Exists { .. } => {
+                let text = "a different item is published under this name; set `replace` to replace it";
+                status(Code::AlreadyExists, "FILE_EXISTS", text, &[])
+            }
+            error => self.refused(&hash, &error),
+        })?;
+        let path = if message.names_only {
+            String::new()
+        } else {
+            let published = session.publish(&path, &options, &Silent).await;
+            let rule = "your directory `public` must not be shared with individual users";
+            published.map_err(|error| self.rejected_by(&hash, &error, rule))?.exact()
+        };
+        let (names, removed) = (Vec::from_iter(preview.visible), Vec::from_iter(preview.removed));
+        Ok(Response::new(pb::PublishResponse { path, names, removed }))
     }
 
     pub(crate) async fn unpublish(
@@ -93,17 +106,17 @@ impl Files {
         request: Request<pb::SearchRequest>,
     ) -> Result<Response<pb::SearchResponse>, Status> {
         let call = self.admit(request).await?;
-        let found = call.session.search(&call.message.words).await;
-        let mut found = found.map_err(|error| self.refused(&call.hash, &error))?;
-        let token = &call.message.page_token;
-        found.retain(|item| token.is_empty() || item.path.exact() > *token);
-        let size = usize::try_from(page_size(call.message.page_size)).unwrap_or(1);
-        let is_last = found.len() <= size;
-        found.truncate(size);
-        let next = found.last().filter(|_| !is_last).map(|item| item.path.exact());
+        let session = call.session.tolerant();
+        let found = session.search(&call.message.words).await;
+        let found = found.map_err(|error| self.refused(&call.hash, &error))?;
+        let (size, token) = (page_size(call.message.page_size), &call.message.page_token);
+        let (found, next_page_token) = page_by_path(found, |item| &item.path, size, token)?;
         let items = found.into_iter().map(item).collect();
-        let next_page_token = next.unwrap_or_default();
-        Ok(Response::new(pb::SearchResponse { items, next_page_token, ..Default::default() }))
+        Ok(Response::new(pb::SearchResponse {
+            items,
+            next_page_token,
+            verification_failures: verification_failures(&session),
+        }))
     }
 
     pub(crate) async fn send_message(
@@ -118,7 +131,12 @@ impl Files {
             }
             Some(pb::send_message_request::Content::Path(path)) => {
                 let path = remote_path(path)?;
-                call.session.send(&to, Outgoing::Stored(&path), &Silent).await
+                let what = if call.message.recursive {
+                    Outgoing::StoredTree(&path)
+                } else {
+                    Outgoing::Stored(&path)
+                };
+                call.session.send(&to, what, &Silent).await
             }
             None => return Err(invalid("ARGUMENT_INVALID", "say what to send: `text` or `path`")),
         };
@@ -132,7 +150,10 @@ impl Files {
     ) -> Result<Response<pb::ListMessagesResponse>, Status> {
         let call = self.admit(request).await?;
         let wanted = if call.message.all { Wanted::All } else { Wanted::New };
-        let inbox = call.session.inbox(&wanted).await;
+        let from = Some(&call.message.from[..]).filter(|from| !from.is_empty());
+        let wanted = wanted.sent_by(from.map(user_name).transpose()?);
+        let session = call.session.tolerant();
+        let inbox = session.inbox(&wanted).await;
         let Inbox { messages, unknown, has_more: more, .. } =
             inbox.map_err(|error| self.refused(&call.hash, &error))?;
         let unknown = unknown.into_iter().map(|(name, count)| (name.to_string(), count)).collect();
@@ -141,7 +162,7 @@ impl Files {
             messages,
             unknown,
             more,
-            ..Default::default()
+            verification_failures: verification_failures(&session),
         }))
     }
 }

@@ -1,14 +1,19 @@
 //! Access lists, for users in gateway custody. Like all of the files API this turns messages into calls of the engine and
 //! back; who may do what is for the cluster to say.
 
-use coffer_client::{AccessChange, AccessGrant, GroupChange, GroupItem, GroupMember, SharedItem};
+use coffer_client::{
+    AccessChange, AccessGrant, ClientError, GroupChange, GroupItem, GroupMember, SharedItem,
+};
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::Role;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::permissions_service_server::PermissionsService;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
-use super::answers::{invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name};
+use super::answers::{
+    invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name, verification_failures,
+};
+use super::paging::page_by_path;
 use super::{Call, Files, page_size};
 
 fn role(role: pb::AccessRole) -> Result<Role, Status> {
@@ -64,15 +69,17 @@ fn members(members: Vec<GroupMember>) -> Vec<pb::GroupMember> {
     members.into_iter().map(member).collect()
 }
 
-/// Those after the path that `token` is, at most `size` of them, and the token of the next page.
-fn page(mut items: Vec<SharedItem>, size: u32, token: &str) -> (Vec<SharedItem>, String) {
-    items.sort_by_cached_key(|item| item.path.exact());
-    items.retain(|item| token.is_empty() || item.path.exact().as_str() > token);
-    let size = usize::try_from(size).unwrap_or(usize::MAX);
-    let is_last = items.len() <= size;
-    items.truncate(size);
-    let next = items.last().filter(|_| !is_last).map(|item| item.path.exact());
-    (items, next.unwrap_or_default())
+/// The rules that make an access change invalid.
+const fn access_rule(change: &AccessChange) -> &'static str {
+    match change {
+        AccessChange::Give { .. } => {
+            "`until` must be in the future, `user` must not be the owner, and `path` must be inside a home and keep an admin"
+        }
+        AccessChange::Take { .. } => {
+            "`user` must not be the owner, and `path` must be inside a home and keep an admin"
+        }
+        _ => "`path` must be inside a home and keep an admin",
+    }
 }
 
 impl Files {
@@ -96,7 +103,8 @@ impl Files {
     ) -> Result<Vec<pb::GroupMember>, Status> {
         let group = user_name(group)?;
         let changed = call.session.change_group(&group, change).await;
-        changed.map_err(|error| self.refused(&call.hash, &error))?;
+        let rule = "`user` must not be a group or the group's last admin; add another admin first";
+        changed.map_err(|error| self.rejected_by(&call.hash, &error, rule))?;
         self.members_of(call, &group).await
     }
 
@@ -105,7 +113,10 @@ impl Files {
         call: &Call<M>,
         group: &UserName,
     ) -> Result<Vec<pb::GroupMember>, Status> {
-        let found = call.session.group_members(group).await;
+        let found = call.session.group_members(group).await.map_err(|error| match error {
+            ClientError::NotFound { .. } => ClientError::UnknownUser { name: group.to_string() },
+            error => error,
+        });
         Ok(members(found.map_err(|error| self.refused(&call.hash, &error))?))
     }
 
@@ -118,8 +129,12 @@ impl Files {
     ) -> Result<Vec<pb::AccessGrant>, Status> {
         let path = remote_path(path)?;
         let changed = call.session.change_access(&path, change).await;
-        changed.map_err(|error| self.refused(&call.hash, &error))?;
-        self.access_to(call, &path).await
+        changed.map_err(|error| self.rejected_by(&call.hash, &error, access_rule(change)))?;
+        match self.access_to(call, &path).await {
+            // The change succeeded and revoked the caller's own access.
+            Err(status) if status.code() == Code::PermissionDenied => Ok(Vec::new()),
+            access => access,
+        }
     }
 }
 
@@ -181,15 +196,24 @@ impl PermissionsService for Files {
         request: Request<pb::ListSharedRequest>,
     ) -> Result<Response<pb::ListSharedResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let session = session.tolerant();
         let items = match &message.user[..] {
             "" => session.shared().await,
             user => session.shared_with(&user_name(user)?).await,
         };
         let items = items.map_err(|error| self.refused(&hash, &error))?;
-        let (items, next_page_token) =
-            page(items, page_size(message.page_size), &message.page_token);
+        let (items, next_page_token) = page_by_path(
+            items,
+            |item| &item.path,
+            page_size(message.page_size),
+            &message.page_token,
+        )?;
         let items = items.into_iter().map(shared_item).collect();
-        Ok(Response::new(pb::ListSharedResponse { items, next_page_token, ..Default::default() }))
+        Ok(Response::new(pb::ListSharedResponse {
+            items,
+            next_page_token,
+            verification_failures: verification_failures(&session),
+        }))
     }
 
     async fn create_group(
@@ -238,49 +262,17 @@ impl PermissionsService for Files {
         request: Request<pb::ListGroupsRequest>,
     ) -> Result<Response<pb::ListGroupsResponse>, Status> {
         let call = self.admit(request).await?;
-        let groups = call.session.groups().await;
+        let session = call.session.tolerant();
+        let groups = session.groups().await;
         let groups = groups.map_err(|error| self.refused(&call.hash, &error))?;
         let group = |GroupItem { name, is_admin: admin }| {
             let name: UserName = name;
             pb::Group { name: name.to_string(), admin }
         };
         let groups = groups.into_iter().map(group).collect();
-        Ok(Response::new(pb::ListGroupsResponse { groups, ..Default::default() }))
-    }
-}
-
-#[cfg(test)]
-#[expect(clippy::unwrap_used)]
-mod tests {
-    use coffer_model::object::Kind;
-    use coffer_model::time::LogTime;
-
-    use super::*;
-
-    /// Goal: pages of any size give each thing once, in order.
-    #[test]
-    fn pages_give_everything_once() {
-        let item = |name: &str| SharedItem {
-            path: format!("/alice/{name}").parse().unwrap(),
-            kind: Kind::Directory,
-            owner: "alice".parse().unwrap(),
-            role: Role::Reader,
-            until: None,
-            since: LogTime::from_unix_ms(0),
-            group: None,
-        };
-        let all = ["c", "a b", "a", "b", "a.d"];
-        for size in 1..=6 {
-            let (mut found, mut token) = (Vec::new(), String::new());
-            for _ in 0..all.len() {
-                let (items, next) = page(all.map(item).into(), size, &token);
-                found.extend(items.iter().map(|item| item.path.exact()));
-                token = next;
-                if token.is_empty() {
-                    break;
-                }
-            }
-            assert_eq!(found, ["/alice/a", "/alice/a b", "/alice/a.d", "/alice/b", "/alice/c"]);
-        }
+        Ok(Response::new(pb::ListGroupsResponse {
+            groups,
+            verification_failures: verification_failures(&session),
+        }))
     }
 }

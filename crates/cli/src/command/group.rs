@@ -44,8 +44,8 @@ pub(crate) enum GroupCommand {
         users: Vec<String>,
     },
     /// Leave a group
-///
-/// Its members must run this release or a later one: an older client cannot list its shares afterwards.
+    ///
+    /// Its members must run this release or a later one: an older client cannot list its shares afterwards.
     Leave {
         /// The group
         group: String,

@@ -1,16 +1,17 @@
 //! `coffer publish`, `unpublish` and `search`
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Result;
-use coffer_client::{ClientError, PublishOptions, Published, Session};
+use coffer_client::{ClientError, PublishOptions, PublishPreview, Published, Session};
 use coffer_model::text::one_line;
 use serde_json::{Value, json};
 
 use super::path::path;
-use crate::console::Console;
+use crate::console::{Console, SkipReport};
 use crate::output::{self, entry_mark, kind_name, size_text};
 use crate::progress::Progress;
 
@@ -21,7 +22,7 @@ const NAMES_SHOWN: usize = 20;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Publish {
-    /// A file or directory of yours
+    /// A file or directory that you own or have the admin role for
     path: String,
     /// What people read about it in a search
     #[arg(long, value_name = "TEXT")]
@@ -29,6 +30,9 @@ pub(crate) struct Publish {
     /// Move it instead of copying it
     #[arg(long = "move")]
     moves: bool,
+    /// Replace a publication of the same name that came from another source
+    #[arg(long)]
+    replace: bool,
     /// Do not ask
     #[arg(short, long)]
     yes: bool,
@@ -38,15 +42,27 @@ impl Publish {
     pub(super) async fn run(self, console: &Console) -> Result<()> {
         let publish = async |session: &Session| {
             let from = path(&self.path)?;
-            let names = session.visible_names(&from).await?;
-            if !self.yes {
-                confirm(&names)?;
+            let options = PublishOptions {
+                about: self.about.clone(),
+                moves: self.moves,
+                replace: self.replace,
+            };
+            let preview = session.preview_publish(&from, &options).await;
+            if matches!(preview, Err(ClientError::Exists { .. })) {
+                output::remark(
+                    "rename the item, or use --replace to replace the existing publication",
+                );
             }
-            let options = PublishOptions { about: self.about.clone(), moves: self.moves };
+            let PublishPreview { visible, removed } = preview?;
+            list("these published paths will be moved to the trash:", &removed);
+            if !self.yes {
+                list("every user and server of this cluster will be able to read:", &visible);
+                confirm()?;
+            }
             let progress = Arc::new(Progress::new("publish", console.global.json));
             let published = session.publish(&from, &options, &*progress).await?;
             progress.finish();
-            let value = json!({ "path": published.exact(), "names": names });
+            let value = json!({ "path": published.exact(), "names": visible, "removed": removed });
             console.told(&value, &format!("published as {published}"));
             Ok(())
         };
@@ -54,15 +70,17 @@ impl Publish {
     }
 }
 
-/// Shows exactly what everybody will see, and asks.
-fn confirm(names: &[String]) -> Result<()> {
-    output::remark(
-        "everybody in this cluster, and every server of it, will see these names and what is in them:",
-    );
+fn list(heading: &str, names: &BTreeSet<String>) {
+    if !names.is_empty() {
+        output::remark(heading);
+    }
     names.iter().take(NAMES_SHOWN).for_each(|name| output::remark(&format!("  {name}")));
     if names.len() > NAMES_SHOWN {
         output::remark(&format!("  and {} more", names.len() - NAMES_SHOWN));
     }
+}
+
+fn confirm() -> Result<()> {
     let is_agreed = std::io::stdin().is_terminal() && output::asked("Publish?")?;
     if is_agreed {
         return Ok(());
@@ -91,7 +109,7 @@ impl Unpublish {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Search {
-    /// Words that name, description or publisher have in them; none: everything that is published
+    /// Words to find in paths and descriptions, ignoring case and accents; without words, list all publications
     words: Vec<String>,
     /// Go on, and tell what is new
     #[arg(short, long)]
@@ -112,9 +130,12 @@ impl Search {
             if !self.follow {
                 return Ok(());
             }
+            let mut skipped = SkipReport::default();
+            skipped.print_new(session);
             loop {
                 tokio::time::sleep(SEARCH_EVERY).await;
                 let now = session.search(&words).await?;
+                skipped.print_new(session);
                 let is_new = |item: &&Published| found.iter().all(|known| known.path != item.path);
                 now.iter().filter(is_new).for_each(show);
                 found = now;

@@ -155,8 +155,8 @@ async fn transfers_keep_to_their_limit() {
     assert!(began.elapsed() - fetched >= least);
 }
 
-fn about(text: &str) -> PublishOptions {
-    PublishOptions { about: Some(text.to_owned()), moves: false }
+pub(super) fn about(text: &str) -> PublishOptions {
+    PublishOptions { about: Some(text.to_owned()), ..PublishOptions::default() }
 }
 
 /// Goal: what somebody publishes is found and read by everybody who is logged in, and nothing else of that home is.
@@ -214,7 +214,7 @@ async fn what_is_published_is_found_and_read_by_everybody() {
     assert!(read(ada, "/ada/diary").await.unwrap() == b"mine");
 }
 
-fn texts(inbox: &crate::messages::Inbox) -> Vec<String> {
+pub(super) fn texts(inbox: &crate::messages::Inbox) -> Vec<String> {
     let text = |message: &crate::messages::Message| match &message.content {
         Incoming::Text(text) => text.clone(),
         Incoming::File { name, bytes, .. } => format!("{name}: {bytes}"),

@@ -23,7 +23,7 @@ use crate::api::channel;
 /// How long a gateway may take to serve.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn files(channel: &Channel) -> FilesServiceClient<Channel> {
+pub(crate) fn files(channel: &Channel) -> FilesServiceClient<Channel> {
     FilesServiceClient::new(channel.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX)
@@ -36,7 +36,7 @@ pub(crate) fn with_token<M>(token: &str, message: M) -> Request<M> {
     request
 }
 
-fn reason(status: &Status) -> String {
+pub(crate) fn reason(status: &Status) -> String {
     reason_of(status).map_or_else(|| format!("none: {status:?}"), |reason| reason.code)
 }
 

@@ -27,6 +27,7 @@ mod linear;
 mod lost;
 mod machines;
 mod matrix;
+mod messages;
 mod moving;
 mod observed;
 mod one_process;

@@ -1,0 +1,105 @@
+//! Sending directories, receiving files, and the identity of senders.
+
+use coffer_model::object::Role;
+
+use super::peers::texts;
+use super::sharing::{People, names, write};
+use super::*;
+use crate::groups::GroupChange;
+use crate::messages::{Outgoing, Wanted};
+
+#[tokio::test]
+async fn a_directory_is_delivered_whole_or_not_at_all() {
+    let people = People::new().await;
+    let (World { session: ada, cluster, dir, .. }, bob) = (&people.world, people.join("bob").await);
+    let (local, content) = (dir.path().join("v1.0"), noise(9000, 1));
+    fs::create_dir_all(local.join("sub")).unwrap();
+    fs::write(local.join("sub/large"), &content).unwrap();
+    fs::write(local.join("small"), "x").unwrap();
+    let reject = || Some(tonic::Status::invalid_argument("rejected"));
+    *cluster.before_put.lock().unwrap() = Some(Box::new(reject));
+    ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap_err();
+    assert!(names(ada, "/ada/.coffer/messages/bob").await.is_empty());
+    *cluster.before_put.lock().unwrap() = None;
+    ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap();
+
+    assert_eq!(bob.inbox(&Wanted::Files).await.unwrap().unknown[ada.name()], 1);
+    let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
+    assert_eq!(texts(&inbox), ["v1.0: 9001"]);
+    let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(Silent));
+    *cluster.before_get.lock().unwrap() = Some(Box::new(reject));
+    receive().await.unwrap_err();
+    *cluster.before_get.lock().unwrap() = None;
+    receive().await.unwrap();
+    assert!(fs::read(dir.path().join("v1.0 (2)/sub/large")).unwrap() == content);
+
+    ada.send(bob.name(), Outgoing::Local(&local.join("small")), &Silent).await.unwrap();
+    assert_eq!(texts(&bob.inbox(&Wanted::Files).await.unwrap()), ["small: 1"], "Ada is known now");
+}
+
+#[tokio::test]
+async fn a_repeated_name_is_numbered_before_its_extension() {
+    let people = People::new().await;
+    let (World { session: ada, dir, .. }, bob) = (&people.world, people.join("bob").await);
+    let (long, shortened) = ("é".repeat(125) + ".pdf", "é".repeat(123) + " (2).pdf");
+    for (name, second) in [
+        ("a.pdf", "a (2).pdf"),
+        ("a.tar.gz", "a (2).tar.gz"),
+        (".profile", "_profile (2)"),
+        (&long, &shortened),
+    ] {
+        let stored = format!("/ada/{name}");
+        write(ada, &stored, b"x").await.unwrap();
+        ada.send(bob.name(), Outgoing::Stored(&path(&stored)), &Silent).await.unwrap();
+        let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
+        let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(Silent));
+        receive().await.unwrap();
+        assert_eq!(receive().await.unwrap(), dir.path().join(second));
+    }
+}
+
+#[tokio::test]
+async fn a_message_must_be_signed_by_its_sender() {
+    let people = People::new().await;
+    let (ada, bob, eve) =
+        (&people.world.session, people.join("bob").await, people.join("eve").await);
+    ada.send(bob.name(), Outgoing::Text("genuine"), &Silent).await.unwrap();
+    let number = ada.send(bob.name(), Outgoing::Text("overwritten"), &Silent).await.unwrap();
+    people.give(ada, "/ada/.coffer/messages/bob", "eve", Role::Writer).await;
+    for number in [number, number + 1] {
+        write(&eve, &format!("/ada/.coffer/messages/bob/{number}"), b"forged").await.unwrap();
+    }
+    let wanted = Wanted::From(ada.name().clone());
+    assert!(bob.inbox(&wanted).await.unwrap_err().is_verification_failure());
+    let bob = bob.tolerant();
+    assert_eq!(texts(&bob.inbox(&wanted).await.unwrap()), ["genuine"]);
+    assert_eq!(bob.skipped().len(), 2);
+}
+
+#[tokio::test]
+async fn messages_arrive_after_a_revocation() {
+    let people = People::new().await;
+    let (ada, bob, eve) =
+        (&people.world.session, people.join("bob").await, people.join("eve").await);
+    let team = "team".parse().unwrap();
+    ada.create_group(&team, None).await.unwrap();
+    for user in [bob.name().clone(), eve.name().clone()] {
+        ada.change_group(&team, &GroupChange::Add { user, is_admin: false }).await.unwrap();
+    }
+    for to in [bob.name(), &team] {
+        ada.send(to, Outgoing::Text("before"), &Silent).await.unwrap();
+    }
+    people.take(ada, "/ada/.coffer/messages/bob", "bob").await;
+    ada.change_group(&team, &GroupChange::Remove { user: eve.name().clone() }).await.unwrap();
+    ada.mkdir(&path("/team/d"), false).await.unwrap();
+    write(ada, "/team/d/f", b"x").await.unwrap();
+    for to in [bob.name(), &team] {
+        ada.send(to, Outgoing::StoredTree(&path("/team/d")), &Silent).await.unwrap();
+    }
+    let wanted = Wanted::AllFrom(ada.name().clone());
+    let inbox = bob.inbox(&wanted).await.unwrap();
+    assert_eq!(texts(&inbox), ["before", "d: 1", "before", "d: 1"]);
+    let local = bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(Silent)).await;
+    assert_eq!(fs::read(local.unwrap().join("f")).unwrap(), b"x");
+    assert_eq!(eve.inbox(&wanted).await.unwrap().messages, []);
+}
