@@ -50,8 +50,8 @@ use zeroize::Zeroizing;
 
 use crate::chunks::Chunks;
 use crate::files::answers::{
-    entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path, timestamp_ms,
-    trash_item, user_name, verification_failures, version, written,
+    access_effects, entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path,
+    timestamp_ms, trash_item, user_name, verification_failures, version, written,
 };
 use crate::files::digest::{PassingDigest, sha256_of};
 use crate::files::find::{Wanted, find};
@@ -714,8 +714,8 @@ impl FilesService for Files {
         let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let moved = session.rename_if(&from, &to, &guards).await;
-        moved.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::MoveResponse::default()))
+        let effects = moved.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::MoveResponse { access: access_effects(&effects) }))
     }
 
     async fn copy(
@@ -767,12 +767,17 @@ impl FilesService for Files {
                 .restore_tree(&path, moment(at)?, SetBackMode::Apply, Arc::new(Silent))
                 .await;
             let back = back.map_err(refused)?;
+            if let Some((_, error)) =
+                back.failures.iter().find(|(_, it)| it.is_verification_failure())
+            {
+                return Err(refusal(error));
+            }
             let stat = session.stat(&path).await.map_err(refused)?;
             return Ok(Response::new(pb::RestoreResponse {
                 file: Some(file(&path, stat)),
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,
-                ..Default::default()
+                access: access_effects(&back.access),
             }));
         }
         let which = match (message.version, message.revision) {
@@ -782,9 +787,12 @@ impl FilesService for Files {
             _ => return Err(invalid("ARGUMENT_INVALID", "name a version or a revision, not both")),
         };
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
-        let restored = session.restore_if(&path, which, &to, message.if_etag.as_deref()).await;
-        let file = Some(file(&to, restored.map_err(refused)?.stat));
-        Ok(Response::new(pb::RestoreResponse { file, ..Default::default() }))
+        // Undeleting never replaces an item that is created at the path meanwhile.
+        let is_undelete = matches!(which, Which::Last) && message.to.is_empty();
+        let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
+        let restored = session.restore_if(&path, which, &to, if_etag).await.map_err(refused)?;
+        let (file, access) = (Some(file(&to, restored.stat)), access_effects(&restored.access));
+        Ok(Response::new(pb::RestoreResponse { file, access, ..Default::default() }))
     }
 
     async fn list_trash(

@@ -253,6 +253,10 @@ class Client:
         request = permissions.RestrictRequest(path=path, restricted=restricted)
         return list(self._call(self._permissions.Restrict, request).access)
 
+    def rotate_keys(self, path: str) -> permissions.RotateKeysResponse:
+        """Rotates the keys at and below a path. This protects later writes only."""
+        return self._call(self._permissions.RotateKeys, permissions.RotateKeysRequest(path=path))
+
     def access(self, path: str) -> builtins.list[permissions.AccessGrant]:
         """Who can open a path, and by which list."""
         request = permissions.GetAccessRequest(path=path)

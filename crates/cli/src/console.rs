@@ -10,7 +10,6 @@ use serde_json::Value;
 
 use crate::args::Global;
 use crate::command::with_figures;
-use crate::exit::Unverified;
 use crate::output;
 
 /// Where a command is run.
@@ -74,12 +73,11 @@ impl Console {
         let saved = session.save_marks().await;
         session.settle().await;
         self.tell_ways(&session);
-        let mut skipped = SkipReport::default();
-        skipped.print_new(&session);
+        let mut skipped = session.skipped();
+        // The last skipped item becomes the command's error, unless the command has its own.
+        let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
+        skipped.into_iter().for_each(|error| output::report(&error.into()));
         done?;
-        if !skipped.0.is_empty() {
-            return Err(Unverified.into());
-        }
         match saved {
             // What was to be done is done.
             Err(error @ ClientError::Local { .. }) => {

@@ -161,7 +161,7 @@ pub(crate) struct Partial;
 /// Some items failed verification; each was named already.
 #[derive(Debug, thiserror::Error)]
 #[error("the result is incomplete: the items named above failed verification")]
-pub(crate) struct Unverified;
+struct Unverified;
 
 /// `doctor` found something.
 #[derive(Debug, thiserror::Error)]

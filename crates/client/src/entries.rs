@@ -139,6 +139,7 @@ pub(crate) fn or_omit<T: Default>(
             session.skip(ClientError::tampered(format!("{path}: {what}")))?
         }
         Err(error) if error.is_verification_failure() => session.skip(error)?,
+        Err(error @ ClientError::Newer { .. }) => session.skip(error)?,
         Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
         // It was removed or unshared during the listing.
         Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}

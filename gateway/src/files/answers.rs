@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coffer_client::progress::Report;
 use coffer_client::{
-    ClientError, EntryInfo, Gone, How, Moment, Session, Stat, TrashItem, VersionInfo,
+    AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Session, Stat, TrashItem, VersionInfo,
 };
 use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
@@ -160,6 +160,17 @@ pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
         tracing::warn!(count = skipped.len(), "items of a listing failed verification");
     }
     skipped.iter().map(ToString::to_string).collect()
+}
+
+/// Who lost or gained access through a move or restore.
+pub(crate) fn access_effects(effects: &[AccessEffect]) -> Vec<pb::AccessEffect> {
+    let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect();
+    let effect = |it: &AccessEffect| pb::AccessEffect {
+        path: it.path.exact(),
+        lost: names(&it.lost),
+        gained: names(&it.gained),
+    };
+    effects.iter().map(effect).collect()
 }
 
 /// What a put led to, and the digest of what was put.

@@ -2,12 +2,14 @@
 //! back; who may do what is for the cluster to say.
 
 use coffer_client::{
-    AccessChange, AccessGrant, ClientError, GroupChange, GroupItem, GroupMember, SharedItem,
+    AccessChange, AccessChanged, AccessGrant, ClientError, GroupChange, GroupItem, GroupMember,
+    Session, SharedItem,
 };
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::Role;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::permissions_service_server::PermissionsService;
+use coffer_service::status::status;
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{
@@ -72,14 +74,27 @@ fn members(members: Vec<GroupMember>) -> Vec<pb::GroupMember> {
 /// The rules that make an access change invalid.
 const fn access_rule(change: &AccessChange) -> &'static str {
     match change {
-        AccessChange::Give { .. } => {
+        AccessChange::Give { .. } | AccessChange::Update { .. } => {
             "`until` must be in the future, `user` must not be the owner, and `path` must be inside a home and keep an admin"
         }
         AccessChange::Take { .. } => {
             "`user` must not be the owner, and `path` must be inside a home and keep an admin"
         }
-        _ => "`path` must be inside a home and keep an admin",
+        AccessChange::Restrict(_) => "`path` must be inside a home and keep an admin",
     }
+}
+
+fn exact(paths: &[RemotePath]) -> Vec<String> {
+    paths.iter().map(RemotePath::exact).collect()
+}
+
+/// Reports what a tolerant session skipped during a change. A damaged share must not block a revocation, nor go unreported.
+fn require_verified(session: &Session) -> Result<(), Status> {
+    if !session.skipped().iter().any(ClientError::is_verification_failure) {
+        return Ok(());
+    }
+    let text = "the change was applied, but some shares failed verification and were skipped";
+    Err(status(Code::DataLoss, "DATA_TAMPERED", text, &[("applied", "true".to_owned())]))
 }
 
 impl Files {
@@ -94,18 +109,20 @@ impl Files {
         Ok(list.into_iter().map(grant).collect())
     }
 
-    /// Changes who is in a group, and says who is then.
+    /// Changes a group, and returns its members and the access that a removed user keeps.
     async fn change_group<M>(
         &self,
         call: &Call<M>,
         group: &str,
         change: &GroupChange,
-    ) -> Result<Vec<pb::GroupMember>, Status> {
+    ) -> Result<(Vec<pb::GroupMember>, Vec<pb::SharedItem>), Status> {
         let group = user_name(group)?;
-        let changed = call.session.change_group(&group, change).await;
+        let session = call.session.tolerant();
+        let changed = session.change_group(&group, change).await;
         let rule = "`user` must not be a group or the group's last admin; add another admin first";
-        changed.map_err(|error| self.rejected_by(&call.hash, &error, rule))?;
-        self.members_of(call, &group).await
+        let remaining = changed.map_err(|error| self.rejected_by(&call.hash, &error, rule))?;
+        require_verified(&session)?;
+        Ok((self.members_of(call, &group).await?, remaining.into_iter().map(shared_item).collect()))
     }
 
     async fn members_of<M>(
@@ -126,14 +143,17 @@ impl Files {
         call: &Call<M>,
         path: &str,
         change: &AccessChange,
-    ) -> Result<Vec<pb::AccessGrant>, Status> {
+    ) -> Result<(Vec<pb::AccessGrant>, AccessChanged), Status> {
         let path = remote_path(path)?;
-        let changed = call.session.change_access(&path, change).await;
-        changed.map_err(|error| self.rejected_by(&call.hash, &error, access_rule(change)))?;
+        let session = call.session.tolerant();
+        let changed = session.change_access(&path, change).await;
+        let changed =
+            changed.map_err(|error| self.rejected_by(&call.hash, &error, access_rule(change)))?;
+        require_verified(&session)?;
         match self.access_to(call, &path).await {
             // The change succeeded and revoked the caller's own access.
-            Err(status) if status.code() == Code::PermissionDenied => Ok(Vec::new()),
-            access => access,
+            Err(status) if status.code() == Code::PermissionDenied => Ok((Vec::new(), changed)),
+            access => Ok((access?, changed)),
         }
     }
 }
@@ -142,9 +162,15 @@ impl Files {
 impl PermissionsService for Files {
     async fn rotate_keys(
         &self,
-        _: Request<pb::RotateKeysRequest>,
+        request: Request<pb::RotateKeysRequest>,
     ) -> Result<Response<pb::RotateKeysResponse>, Status> {
-        Err(Status::unimplemented("RotateKeys"))
+        let call = self.admit(request).await?;
+        let session = call.session.tolerant();
+        let rotation = session.rotate_keys(&remote_path(&call.message.path)?).await;
+        let rotation = rotation.map_err(|error| self.refused(&call.hash, &error))?;
+        require_verified(&session)?;
+        let (rotated, skipped) = (exact(&rotation.rotated), exact(&rotation.skipped));
+        Ok(Response::new(pb::RotateKeysResponse { rotated, skipped }))
     }
 
     async fn share(
@@ -154,11 +180,19 @@ impl PermissionsService for Files {
         let call = self.admit(request).await?;
         let message = &call.message;
         let user = user_name(&message.user)?;
-        let role = role(message.role())?;
         let until = message.until.as_ref().map(|until| log_time("until", until)).transpose()?;
-        let change = AccessChange::Give { user, role, until };
-        let access = self.change_access(&call, &message.path, &change).await?;
-        Ok(Response::new(pb::ShareResponse { access, ..Default::default() }))
+        let change = if message.keep {
+            let role = (message.role != 0).then(|| role(message.role())).transpose()?;
+            AccessChange::Update { user, role, until }
+        } else {
+            AccessChange::Give { user, role: role(message.role())?, until }
+        };
+        let (access, changed) = self.change_access(&call, &message.path, &change).await?;
+        Ok(Response::new(pb::ShareResponse {
+            access,
+            previous: changed.previous.map(grant),
+            path_clashes: exact(&changed.clashes),
+        }))
     }
 
     async fn unshare(
@@ -167,7 +201,7 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::UnshareResponse>, Status> {
         let call = self.admit(request).await?;
         let change = AccessChange::Take { user: user_name(&call.message.user)? };
-        let access = self.change_access(&call, &call.message.path, &change).await?;
+        let (access, _) = self.change_access(&call, &call.message.path, &change).await?;
         Ok(Response::new(pb::UnshareResponse { access }))
     }
 
@@ -177,7 +211,7 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::RestrictResponse>, Status> {
         let call = self.admit(request).await?;
         let change = AccessChange::Restrict(call.message.restricted);
-        let access = self.change_access(&call, &call.message.path, &change).await?;
+        let (access, _) = self.change_access(&call, &call.message.path, &change).await?;
         Ok(Response::new(pb::RestrictResponse { access }))
     }
 
@@ -234,7 +268,7 @@ impl PermissionsService for Files {
         let call = self.admit(request).await?;
         let message = &call.message;
         let change = GroupChange::Add { user: user_name(&message.user)?, is_admin: message.admin };
-        let members = self.change_group(&call, &message.group, &change).await?;
+        let (members, _) = self.change_group(&call, &message.group, &change).await?;
         Ok(Response::new(pb::AddMemberResponse { members }))
     }
 
@@ -244,8 +278,9 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::RemoveMemberResponse>, Status> {
         let call = self.admit(request).await?;
         let change = GroupChange::Remove { user: user_name(&call.message.user)? };
-        let members = self.change_group(&call, &call.message.group, &change).await?;
-        Ok(Response::new(pb::RemoveMemberResponse { members, ..Default::default() }))
+        let (members, remaining_access) =
+            self.change_group(&call, &call.message.group, &change).await?;
+        Ok(Response::new(pb::RemoveMemberResponse { members, remaining_access }))
     }
 
     async fn list_members(

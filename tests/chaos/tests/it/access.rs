@@ -61,6 +61,7 @@ const PATHLESS: &[&str] = &[
     "PermissionsService/RemoveMember",
     "PermissionsService/ListMembers",
     "PermissionsService/ListGroups",
+    "PermissionsService/RotateKeys",
 ];
 
 struct Caller {
@@ -501,7 +502,48 @@ fn groups_are_for_those_who_administer_them() {
         let found = permissions.list_members(with_token(&tokens["carol"], request)).await;
         assert_eq!(found.unwrap().into_inner().members.len(), 2);
 
-        permissions.remove_member(with_token(&tokens["alice"], remove("bob"))).await.unwrap();
+        put(&channel, token, "/team/own", "x").await.unwrap();
+        share(&channel, token, ("/team/own", "bob"), Writer, None).await.unwrap();
+        let keep = pb::ShareRequest {
+            path: "/team/own".into(),
+            user: "bob".into(),
+            keep: true,
+            ..Default::default()
+        };
+        let kept = permissions.share(with_token(token, keep)).await.unwrap().into_inner();
+        assert_eq!(kept.previous.unwrap().role(), Writer);
+        assert!(
+            kept.access
+                .iter()
+                .any(|it| it.user == "bob" && it.through.is_empty() && it.role() == Writer)
+        );
+        let rotate =
+            |by: &str| with_token(&tokens[by], pb::RotateKeysRequest { path: "/team".into() });
+        for name in ["bob", "carol"] {
+            assert_eq!(
+                reason(&permissions.rotate_keys(rotate(name)).await.unwrap_err()),
+                "NOT_YOURS"
+            );
+        }
+        let rotation = permissions.rotate_keys(rotate("alice")).await.unwrap().into_inner();
+        assert_eq!(rotation.rotated, ["/team", "/team/own"]);
+
+        put(&channel, token, "/alice/draft", "x").await.unwrap();
+        let mut files = crate::files::files(&channel);
+        let request = pb::MoveRequest {
+            from: "/alice/draft".into(),
+            to: "/alice/plan".into(),
+            ..Default::default()
+        };
+        let moved = files.r#move(with_token(token, request)).await.unwrap().into_inner();
+        assert_eq!(moved.access[0].lost, ["team"]);
+        let request =
+            pb::RestoreRequest { path: "/alice/plan".into(), version: 1, ..Default::default() };
+        let restored = files.restore(with_token(token, request)).await.unwrap().into_inner();
+        assert_eq!(restored.access[0].gained, ["team"]);
+
+        let removed = permissions.remove_member(with_token(token, remove("bob"))).await.unwrap();
+        assert_eq!(removed.into_inner().remaining_access[0].path, "/team/own");
         for path in ["/alice/plan", "/team/notes"] {
             let refused = get(&channel, &tokens["bob"], path).await.unwrap_err();
             assert_eq!(reason(&refused), "NOT_YOURS", "{path}");

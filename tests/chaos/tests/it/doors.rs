@@ -106,6 +106,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "RemoveMember",
             "ListMembers",
             "ListGroups",
+            "RotateKeys",
         ],
     ),
     (Door::Closed, "coffer.internal.v1.AuthorityService", &["Enrol"]),
