@@ -305,7 +305,7 @@ impl Client {
         self.remove(&entry).await?;
         let began = self.now();
         let restored = self.session.undelete(&path(&entry)).await;
-        self.wrote(&entry, value, began, restored)?;
+        self.wrote(&entry, value, began, restored.map(drop))?;
         self.pen.ledger.keep(&entry, value);
         self.look(&entry).await
     }
