@@ -236,11 +236,15 @@ class Client:
             request.page_token = answer.next_page_token
 
     def share(
-        self, path: str, user: str, role: str = "reader", until: datetime.datetime | None = None
+        self, path: str, user: str, role: str | None = None, until: datetime.datetime | None = None, keep: bool = False
     ) -> builtins.list[permissions.AccessGrant]:
-        """Gives a user access as `reader`, `writer` or `admin`; says who has access then."""
+        """Gives a user access as `reader` (the default), `writer` or `admin`; returns who has access then.
+
+        With `keep`, a role or expiry that is not given stays as it is.
+        """
+        role = role or ("unspecified" if keep else "reader")
         value = permissions.AccessRole.Value(f"ACCESS_ROLE_{role.upper()}")
-        request = permissions.ShareRequest(path=path, user=user, role=value, until=_moment(until))
+        request = permissions.ShareRequest(path=path, user=user, role=value, until=_moment(until), keep=keep)
         return list(self._call(self._permissions.Share, request).access)
 
     def unshare(self, path: str, user: str) -> builtins.list[permissions.AccessGrant]:

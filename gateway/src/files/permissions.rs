@@ -117,6 +117,8 @@ impl Files {
         change: &GroupChange,
     ) -> Result<(Vec<pb::GroupMember>, Vec<pb::SharedItem>), Status> {
         let group = user_name(group)?;
+        // An unknown group has its own reason.
+        self.members_of(call, &group).await?;
         let session = call.session.tolerant();
         let changed = session.change_group(&group, change).await;
         let rule = "`user` must not be a group or the group's last admin; add another admin first";
