@@ -155,7 +155,7 @@ fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Some of many files failed; each was named already.
 #[derive(Debug, thiserror::Error)]
-#[error("some files failed; they are named above")]
+#[error("some items were not processed; they are listed above")]
 pub(crate) struct Partial;
 
 /// Some items failed verification; each was named already.

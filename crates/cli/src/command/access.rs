@@ -31,6 +31,9 @@ impl Access {
                     return Ok(());
                 }
                 list.iter().map(grant_line).for_each(|line| output::line(&line));
+                if list.is_empty() {
+                    output::remark("restricted, and all its members have been revoked");
+                }
                 Ok(())
             }
             (None, who) => {

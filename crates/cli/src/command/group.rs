@@ -87,7 +87,12 @@ impl GroupCommand {
             }
             Self::Leave { group } => {
                 let users = [session.name().to_string()];
-                change(console, session, group, &users, |user| GroupChange::Remove { user }).await
+                change(console, session, group, &users, |user| GroupChange::Remove { user })
+                    .await?;
+                output::remark(&format!(
+                    "you left {group}; its key is rotated when a member next writes in /{group}"
+                ));
+                Ok(())
             }
             Self::Members { group } => {
                 let members = session.group_members(&user(group)?).await?;

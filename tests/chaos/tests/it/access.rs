@@ -434,6 +434,24 @@ fn people_share_by_the_command_line() {
     coffer("alice", &["unshare", "/alice/team", "bob"]);
     refused("bob", &["ls", "/alice/team"]);
     assert!(coffer("carol", &["ls", "/alice/team"]).contains("plans"));
+
+    let json = |who: &str, line: &str| -> serde_json::Value {
+        let args: Vec<&str> = line.split(' ').chain(["--json"]).collect();
+        serde_json::from_str(&coffer(who, &args)).unwrap()
+    };
+    json("alice", "share /alice/team carol --role writer");
+    let kept = json("alice", "share /alice/team carol --until 2w --keep");
+    assert_eq!(kept["access"][1]["role"], "writer");
+    let reset = json("alice", "share /alice/team carol");
+    assert_eq!(reset["previous"], kept["access"][1]);
+    assert!(reset["access"][1]["role"] == "reader" && reset["access"][1]["until_ms"].is_null());
+    assert_eq!(json("alice", "rotate-keys /alice")["rotated"][0], "/alice/team");
+    assert_eq!(json("alice", "mv /alice/team/plans /alice")["access"][0]["lost"][0], "carol");
+    for line in ["group create crew", "group add crew bob", "mkdir /crew/d", "share /crew/d bob"] {
+        coffer("alice", &line.split(' ').collect::<Vec<_>>());
+    }
+    assert_eq!(json("bob", "group leave crew")["remaining_access"][0]["path"], "/crew/d");
+    refused("bob", &["mkdir", "/crew/e"]);
 }
 
 /// Goal: the calls for groups, by who administers the group, who is in it, and others. Method: every call by each of them; what
