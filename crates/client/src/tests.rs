@@ -30,6 +30,7 @@ use crate::upload::{Committed, NewContent, Target};
 
 mod appends;
 mod attacks;
+mod combined;
 mod everyday;
 mod groups;
 mod history;

@@ -1,0 +1,82 @@
+//! All features together, against a plain model. Four users and two groups work on a few names, so that sharing, moves,
+//! history and key rotation collide. The cluster is honest and steps never overlap, so no step may report tampering or a
+//! conflict.
+//!
+//! A run is a script with one step per line, such as `7 ann mv /ann/a /ann/b`. A failure prints the seed and the shrunk
+//! script; once the fault is fixed, add the script to `combined/regressions.txt`.
+//!
+//! | variable | meaning |
+//! |---|---|
+//! | `COFFER_SEED` | the first seed |
+//! | `SEEDS` | the number of seeds |
+//! | `COFFER_SCRIPTS` | a file to replay in place of `regressions.txt` |
+//!
+//! To add an operation, give it a variant, a syntax and a template in [`operations`]. The compiler then asks for its
+//! effect in [`predict`] and its call in [`execute`].
+
+use std::collections::BTreeSet;
+use std::{env, fs};
+
+use operations::{Step, TEMPLATES};
+
+mod checks;
+mod execute;
+mod generate;
+mod history;
+mod model;
+mod operations;
+mod predict;
+mod runner;
+
+/// About a minute in the debug build.
+const SEEDS_DEFAULT: u64 = 200;
+/// Fewer seeds than this may miss an operation by chance.
+const SEEDS_FOR_COVERAGE: u64 = 50;
+
+fn setting(name: &str, default: u64) -> u64 {
+    env::var(name).map_or(default, |value| value.parse().unwrap())
+}
+
+/// Proves S15, S16, S53, S56, S57, S58, S61, S62, S63, S64, S66 of docs/semantics.md.
+#[test]
+fn random_scripts_match_the_model() {
+    let (first, count) = (setting("COFFER_SEED", 0), setting("SEEDS", SEEDS_DEFAULT));
+    let (mut succeeded, mut symptoms, mut reports) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    for seed in first..first + count {
+        let script = generate::script(seed);
+        match runner::run(&script) {
+            Ok(verbs) => succeeded.extend(verbs),
+            Err(mut failure) => {
+                // Shrinking is slow, so it is done once per symptom.
+                let mut shrunk = String::new();
+                if symptoms.insert(failure.symptom.clone()) {
+                    (shrunk, failure) = runner::shrink(script, failure);
+                }
+                reports.push(format!("COFFER_SEED={seed} SEEDS=1: {failure}\n{shrunk}"));
+            }
+        }
+    }
+    assert!(reports.is_empty(), "{} of {count} seeds failed\n{}", reports.len(), reports.concat());
+    if count >= SEEDS_FOR_COVERAGE {
+        for (_, template) in TEMPLATES {
+            let verb = template.split(' ').next().unwrap();
+            assert!(succeeded.contains(verb), "`{verb}` never succeeded");
+        }
+    }
+}
+
+#[test]
+fn recorded_scripts_match_the_model() {
+    let scripts = match env::var("COFFER_SCRIPTS") {
+        Ok(file) => fs::read_to_string(file).unwrap(),
+        Err(_) => include_str!("combined/regressions.txt").to_owned(),
+    };
+    let mut reports = Vec::new();
+    for text in scripts.split("\n\n") {
+        let lines = text.lines().filter(|line| !line.starts_with('#'));
+        let mut script: Vec<Step> = lines.map(Step::parse).collect();
+        generate::check_all_users(&mut script);
+        reports.extend(runner::run(&script).err().map(|failure| format!("{text}\n{failure}")));
+    }
+    assert!(reports.is_empty(), "{}", reports.join("\n\n"));
+}

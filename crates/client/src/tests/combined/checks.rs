@@ -1,0 +1,398 @@
+//! Compares what one user sees with the model: listings, content, versions, trash, past states and access reports.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::fs;
+
+use coffer_model::id::PrincipalId;
+use coffer_model::object::{Kind, Role};
+
+use super::execute::{Cluster, principal, remote};
+use super::history::History;
+use super::model::{GROUPS, Id, Name, Path, Place, State, USERS, join, show};
+use super::predict::Expect;
+use super::runner::{Failure, judge};
+use crate::local_trash::TRASH;
+use crate::{ClientError, Moment, Session};
+
+pub(super) struct Checks<'a> {
+    cluster: &'a Cluster,
+    history: &'a History,
+    now: &'a State,
+    user: Name,
+    session: &'a Session,
+}
+
+impl<'a> Checks<'a> {
+    pub(super) fn new(cluster: &'a Cluster, history: &'a History, user: Name) -> Self {
+        Self { cluster, history, now: history.now(), user, session: &cluster.sessions[user] }
+    }
+
+    pub(super) async fn present(&self) -> Result<(), Failure> {
+        let (now, user) = (self.now, self.user);
+        let live: BTreeSet<Path> = now.paths(user).into_iter().map(|(path, _)| path).collect();
+        for path in live.union(&self.history.paths) {
+            match now.resolve(user, path) {
+                Place::Root(id) | Place::Entry(id) => {
+                    let is_open = now.can(user, Role::Reader, id);
+                    if self.read(self.session, now, path, id, between(is_open, is_open)).await? {
+                        self.access(path, id).await?;
+                    }
+                }
+                Place::Way(names) => {
+                    let entries =
+                        succeeds("list", path, self.session.list(&remote(path), false).await)?;
+                    same(
+                        "list above shares",
+                        path,
+                        entries.iter().map(|entry| entry.name.as_str()),
+                        names,
+                    )?;
+                }
+                _ if live.contains(path) && path.len() > 1 => {
+                    judge(
+                        "stat",
+                        show(path),
+                        Expect::Rejection,
+                        self.session.stat(&remote(path)).await,
+                    )?;
+                }
+                _ => {}
+            }
+            self.versions(path).await?;
+        }
+        for (path, id) in now.roots(user) {
+            if now.is_folder(id) && now.resolve(user, path).item() == Some(id) {
+                self.trash(path, id).await?;
+            }
+        }
+        self.incoming_shares().await?;
+        self.outgoing_shares().await?;
+        self.groups().await
+    }
+
+    /// Reads the user's home and outermost shares as they were `then`.
+    pub(super) async fn past(&self, then: &State) -> Result<(), Failure> {
+        let moment = Moment::Revision(self.cluster.revisions[then.time]);
+        let session = succeeds("--at", &[], self.session.as_of(moment).await)?;
+        let roots = self.now.roots(self.user);
+        for &(base, root) in roots.iter().filter(|(_, root)| then.is_live(*root)) {
+            if roots.iter().any(|(outer, id)| *id != root && base.starts_with(outer)) {
+                continue;
+            }
+            let mut open = vec![(base.to_vec(), root)];
+            while let Some((path, id)) = open.pop() {
+                let must = self.history.must_find(self.user, root, id, then);
+                // Access that the next step grants starts at this revision.
+                let next = self.now.time.min(then.time + 1);
+                let may =
+                    [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
+                if self.read(&session, then, &path, id, between(must, may)).await? {
+                    open.extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn pulled(&self, path: &[Name]) -> Result<(), Failure> {
+        let now = self.now;
+        let root = now.resolve(self.user, path).item().unwrap();
+        for id in now.subtree(root) {
+            let names = now.path_from((&[], root), id);
+            let local = self.cluster.pulled().join(names.join("/"));
+            if let Some(content) = now.content(id) {
+                same(
+                    "pull",
+                    &names,
+                    fs::read(local).map(|bytes| digest(&bytes)),
+                    [digest(content)],
+                )?;
+            } else {
+                let found = fs::read_dir(local).unwrap().map(|entry| entry.unwrap().file_name());
+                let expected = now.children(id).map(|id| now.items[id].name.into());
+                same("pull", &names, found.filter(|name| name != TRASH), expected)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a file or lists a folder. Returns whether it opened.
+    async fn read(
+        &self,
+        session: &Session,
+        state: &State,
+        path: &[Name],
+        id: Id,
+        expect: Expect,
+    ) -> Result<bool, Failure> {
+        let call = if state.time == self.now.time { "read" } else { "read --at" };
+        if let Some(content) = state.content(id) {
+            let result = session.read_range(&remote(path), None, 0, u64::MAX).await;
+            let Some(bytes) = judge(call, show(path), expect, result)? else { return Ok(false) };
+            same(call, path, [digest(&bytes)], [digest(content)])?;
+        } else {
+            let result = session.list(&remote(path), false).await;
+            let Some(entries) = judge(call, show(path), expect, result)? else { return Ok(false) };
+            let found =
+                entries.iter().map(|it| (it.name.as_str(), it.stat.kind == Kind::Directory));
+            same(
+                call,
+                path,
+                found,
+                state.children(id).map(|id| (state.items[id].name, state.is_folder(id))),
+            )?;
+        }
+        Ok(true)
+    }
+
+    fn name_of(&self, id: PrincipalId) -> Name {
+        USERS.into_iter().find(|user| self.cluster.sessions[user].principal() == id).unwrap()
+    }
+
+    /// The model's time of the step that led to a revision.
+    fn time_of(&self, revision: u64) -> usize {
+        self.cluster.revisions.partition_point(|after| *after < revision)
+    }
+
+    /// Rows are (time, author, length).
+    async fn versions(&self, path: &[Name]) -> Result<(), Failure> {
+        let Self { history, now, user, .. } = *self;
+        let Some((base, root)) = now.start(user, path) else { return Ok(()) };
+        let names = &path[base.len()..];
+        let row = |id: Id, index: usize| {
+            let version = &now.items[id].versions[index];
+            (version.time, history.states[version.time].actor, version.content.len() as u64)
+        };
+        let namesakes = history.namesakes(root, names);
+        let versions = |id: Id| (0..now.items[id].versions.len()).map(move |index| (id, index));
+        let mut may: Vec<_> = namesakes.into_iter().flat_map(versions).collect();
+        if may.is_empty() {
+            return Ok(());
+        }
+        may.retain(|(id, index)| history.may_see_version(user, *id, *index));
+        let mut must = Vec::new();
+        for (id, then) in history.holders(root, names) {
+            let versions = &then.items[id].versions;
+            for index in (0..versions.len()).rev() {
+                let last_current = versions.get(index + 1).map_or(then.time, |next| next.time - 1);
+                if history.must_find(user, root, id, then)
+                    && history.must_see(user, id, last_current)
+                {
+                    must.push(row(id, index));
+                }
+            }
+        }
+        let result = self.session.versions(&remote(path)).await;
+        let mut listed = judge("versions", show(path), between(!must.is_empty(), true), result)?
+            .unwrap_or_default();
+        listed.retain(|version| version.kind == Kind::File);
+        let found: Vec<_> = listed
+            .iter()
+            .map(|it| (self.time_of(it.revision), self.name_of(it.author), it.length))
+            .collect();
+        let allowed: Vec<_> = may.iter().map(|(id, index)| row(*id, *index)).collect();
+        bounded("versions", path, &must, &found, &allowed)?;
+        for (version, found) in listed.iter().zip(found).filter(|(it, _)| it.version > 0) {
+            let result =
+                self.session.read_range(&remote(path), Some(version.version), 0, u64::MAX).await;
+            let bytes = succeeds("read --version", path, result)?;
+            let (id, index) = may[allowed.iter().position(|row| *row == found).unwrap()];
+            same(
+                "read --version",
+                path,
+                [digest(&bytes)],
+                [digest(&now.items[id].versions[index].content)],
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Rows are (path, time, remover, is a folder).
+    async fn trash(&self, path: &[Name], folder: Id) -> Result<(), Failure> {
+        let Self { history, now, user, .. } = *self;
+        let (mut must, mut may) = (Vec::new(), Vec::new());
+        for id in now.ids().filter(|id| now.is_within(*id, folder)) {
+            let Some((time, parent)) = now.items[id].removed.zip(now.items[id].parent) else {
+                continue;
+            };
+            let row = (
+                show(&now.path_from((path, folder), id)),
+                time,
+                history.states[time].actor,
+                now.is_folder(id),
+            );
+            if history.must_list_in_trash(user, folder, id) {
+                must.push(row.clone());
+            }
+            if now.reaches(user, folder, parent)
+                && [id, parent].iter().any(|id| history.may_see(user, *id, time))
+            {
+                may.push(row);
+            }
+        }
+        let rows = succeeds("trash", path, self.session.trash(&remote(path), true).await)?;
+        let found = rows.iter().map(|row| {
+            (
+                row.path.to_string(),
+                self.time_of(row.revision + 1),
+                self.name_of(row.by),
+                row.stat.kind == Kind::Directory,
+            )
+        });
+        bounded("trash", path, &must, &found.collect::<Vec<_>>(), &may)
+    }
+
+    /// Rows are (principal, role, the folder whose list grants it). Guests may not know that folder's path.
+    async fn access(&self, path: &[Name], id: Id) -> Result<(), Failure> {
+        let (now, owner) = (self.now, path[0]);
+        let is_real = now.start(self.user, path).is_some_and(|(base, _)| base.len() == 1);
+        let known = |path: String| if is_real { path } else { String::new() };
+        let mut expected = BTreeSet::new();
+        for (at, list) in now.lists(id) {
+            for (&who, &role) in &list.members {
+                let is_inherited = at != id && (who != owner || GROUPS.contains(&owner));
+                expected.insert((who, role, is_inherited.then(|| known(show(&now.path(at))))));
+            }
+            if list.public {
+                expected.insert((
+                    EVERYBODY,
+                    Role::Reader,
+                    (at != id).then(|| known(show(&now.path(at)))),
+                ));
+            }
+        }
+        let grants = succeeds("access", path, self.session.access(&remote(path)).await)?;
+        let found = grants.iter().map(|it| {
+            (it.user.as_str(), it.role, it.through.as_ref().map(|at| known(at.to_string())))
+        });
+        same("access", path, found, expected)
+    }
+
+    /// `shared` and `ls /`.
+    async fn incoming_shares(&self) -> Result<(), Failure> {
+        let Self { now, user, .. } = *self;
+        let roots = now.roots(user);
+        let (mut expected, mut homes) = (Vec::new(), BTreeSet::from([user]));
+        for &(stored, id) in roots.iter().filter(|(stored, _)| stored[0] != user) {
+            let Some(role) = now.listed_role(user, id) else { continue };
+            let outer = roots.iter().filter(|(_, outer)| now.reaches(user, *outer, id));
+            let outermost = outer.min_by_key(|(_, outer)| now.ancestry(*outer).count()).unwrap();
+            expected.push((show(&now.path_from(*outermost, id)), role));
+            homes.insert(stored[0]);
+        }
+        let items = succeeds("shared", &[], self.session.shared().await)?;
+        same("shared", &[], items.iter().map(|it| (it.path.to_string(), it.role)), expected)?;
+        let entries = succeeds("list", &[], self.session.list(&remote(&[]), false).await)?;
+        same("list", &[], entries.iter().map(|entry| entry.name.as_str()), homes)
+    }
+
+    /// `shared --by-me` and `access --user`, for the user's own home.
+    async fn outgoing_shares(&self) -> Result<(), Failure> {
+        let Self { now, user, .. } = *self;
+        let home = remote(&[user]);
+        let mut shares = now.subtree(now.home(user).unwrap());
+        shares.retain(|id| now.list(*id).is_some());
+        let mut expected = Vec::new();
+        for &id in &shares {
+            let list = now.list(id).unwrap();
+            let members = list
+                .members
+                .clone()
+                .into_iter()
+                .chain(list.public.then_some((EVERYBODY, Role::Reader)));
+            expected.extend(
+                members
+                    .filter(|(who, _)| *who != user)
+                    .map(|(who, role)| (show(&now.path(id)), who, role)),
+            );
+        }
+        let report = succeeds("shared --by-me", &[], self.session.shared_by_me().await)?;
+        let own = report.iter().filter(|(path, _)| home.contains(path));
+        let found = own.flat_map(|(path, grants)| {
+            grants.iter().map(|it| (path.to_string(), it.user.as_str(), it.role))
+        });
+        same("shared --by-me", &[], found, expected)?;
+
+        let other =
+            USERS.into_iter().filter(|other| *other != user).cycle().nth(now.label).unwrap();
+        let items =
+            succeeds("access --user", &[other], self.session.shared_with(&principal(other)).await)?;
+        let own = items.iter().filter(|item| home.contains(&item.path));
+        let best = own
+            .filter(|it| !items.iter().any(|other| other.path == it.path && other.role > it.role));
+        let expected = shares
+            .iter()
+            .filter_map(|id| Some((show(&now.path(*id)), now.listed_role(other, *id)?)));
+        same("access --user", &[other], best.map(|it| (it.path.to_string(), it.role)), expected)
+    }
+
+    async fn groups(&self) -> Result<(), Failure> {
+        for group in GROUPS {
+            let Some(list) = self.now.home(group).and_then(|home| self.now.list(home)) else {
+                continue;
+            };
+            let members =
+                succeeds("members", &[group], self.session.group_members(&principal(group)).await)?;
+            let expected = list.members.iter().map(|(who, role)| (*who, *role == Role::Admin));
+            same(
+                "members",
+                &[group],
+                members.iter().map(|it| (it.user.as_str(), it.is_admin)),
+                expected,
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// How access reports name the readers of a public folder.
+const EVERYBODY: Name = "everybody";
+
+fn between(must: bool, may: bool) -> Expect {
+    match (must, may) {
+        (true, _) => Expect::Success,
+        (false, true) => Expect::Either,
+        (false, false) => Expect::Rejection,
+    }
+}
+
+fn digest(bytes: &[u8]) -> String {
+    format!("{} bytes, hash {:.8}", bytes.len(), blake3::hash(bytes).to_hex())
+}
+
+fn succeeds<T>(call: &str, path: &[Name], result: Result<T, ClientError>) -> Result<T, Failure> {
+    judge(call, show(path), Expect::Success, result).map(Option::unwrap)
+}
+
+/// The same rows, in any order.
+fn same<T: PartialEq + Debug>(
+    call: &str,
+    path: &[Name],
+    found: impl IntoIterator<Item = T>,
+    expected: impl IntoIterator<Item = T>,
+) -> Result<(), Failure> {
+    let expected = Vec::from_iter(expected);
+    bounded(call, path, &expected, &Vec::from_iter(found), &expected)
+}
+
+/// At least the rows of `must` and at most those of `may`, duplicates counted.
+fn bounded<T: PartialEq + Debug>(
+    call: &str,
+    path: &[Name],
+    must: &[T],
+    found: &[T],
+    may: &[T],
+) -> Result<(), Failure> {
+    let count = |rows: &[T], row: &T| rows.iter().filter(|it| *it == row).count();
+    for (problem, part, whole) in [("lacks a row", must, found), ("has an extra row", found, may)] {
+        if let Some(row) = part.iter().find(|row| count(part, row) > count(whole, row)) {
+            return Err(Failure::new(
+                call,
+                problem,
+                format!("{}: {row:?}; found {found:?}", show(path)),
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,187 @@
+//! The engine's side: one session per user on the in-memory cluster, and the call that each operation makes.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::Role;
+use tempfile::TempDir;
+
+use super::history::History;
+use super::model::{Name, USERS, show};
+use super::operations::{After, ListChange, Operation, Step};
+use super::runner::is_rejection;
+use crate::contact::StateDir;
+use crate::testing::{FakeCluster, TestUser};
+use crate::{
+    AccessChange, ClientError, GroupChange, Moment, PublishOptions, PutOptions, Session,
+    SetBackMode, Silent, SyncOptions, Which, WriteOptions,
+};
+
+pub(super) struct Cluster {
+    servers: Arc<FakeCluster>,
+    users: BTreeMap<Name, TestUser>,
+    pub(super) sessions: BTreeMap<Name, Session>,
+    /// The revision at each of the model's times.
+    pub(super) revisions: Vec<u64>,
+    dir: TempDir,
+}
+
+pub(super) fn remote(path: &[Name]) -> RemotePath {
+    show(path).parse().unwrap()
+}
+
+pub(super) fn principal(name: Name) -> UserName {
+    name.parse().unwrap()
+}
+
+impl Cluster {
+    pub(super) async fn start() -> Self {
+        let (servers, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
+        let (users, sessions, revisions) = Default::default();
+        let mut cluster = Self { servers, users, sessions, revisions, dir };
+        for user in USERS {
+            cluster.users.insert(user, cluster.servers.register(user).await);
+            cluster.login(user).await;
+        }
+        cluster.note_revision(USERS[0]).await;
+        cluster
+    }
+
+    pub(super) async fn execute(
+        &mut self,
+        history: &History,
+        step: &Step,
+    ) -> Result<(), ClientError> {
+        // The cached share list expires by the wall clock, which would make runs differ.
+        self.sessions[step.user].forget_shares();
+        let result = self.call(history, step).await;
+        self.note_revision(step.user).await;
+        result
+    }
+
+    /// The local folder that `pull` writes.
+    pub(super) fn pulled(&self) -> PathBuf {
+        self.dir.path().join("pulled")
+    }
+
+    async fn login(&mut self, user: Name) {
+        let state = StateDir::at(self.dir.path().join(format!("{user}-{}", self.revisions.len())));
+        self.sessions.insert(user, self.servers.login(&self.users[user], &state).await);
+    }
+
+    async fn note_revision(&mut self, user: Name) {
+        let now = self.sessions[user].as_of(Moment::Revision(u64::MAX)).await.unwrap();
+        self.revisions.push(now.at());
+    }
+
+    async fn call(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
+        let session = self.sessions[step.user].clone();
+        let revision = |moment: &After| self.revisions[history.at(*moment).time];
+        let mirror = SyncOptions {
+            apply: true,
+            delete: true,
+            compare_content: true,
+            ..SyncOptions::standard()
+        };
+        match &step.operation {
+            Operation::Mkdir(path) => session.mkdir(&remote(path), false).await,
+            Operation::Put(path) => session
+                .put_bytes(&step.content(0), &remote(path), &PutOptions::standard())
+                .await
+                .map(drop),
+            Operation::Edit(path) => {
+                let options = WriteOptions::standard();
+                session
+                    .overwrite_range(&remote(path), 1, &step.content(0), &options)
+                    .await
+                    .map(drop)
+            }
+            Operation::Move(from, to) => session.rename(&remote(from), &remote(to)).await.map(drop),
+            Operation::Remove(path) => session.remove(&remote(path), true).await,
+            Operation::List(path, change) => {
+                let change = match *change {
+                    ListChange::Share(who, role) => {
+                        AccessChange::Give { user: principal(who), role, until: None }
+                    }
+                    ListChange::Unshare(who) => AccessChange::Take { user: principal(who) },
+                    ListChange::Restrict(restricted) => AccessChange::Restrict(restricted),
+                };
+                session.change_access(&remote(path), &change).await.map(drop)
+            }
+            Operation::CreateGroup(group) => session.create_group(&principal(group), None).await,
+            Operation::Membership(group, who, role) => {
+                let user = principal(who);
+                let change = match role {
+                    Some(role) => GroupChange::Add { user, is_admin: *role == Role::Admin },
+                    None => GroupChange::Remove { user },
+                };
+                session.change_group(&principal(group), &change).await.map(drop)
+            }
+            Operation::Sync(path, files) => {
+                let local = self.dir.path().join(step.label.to_string());
+                for (index, file) in files.iter().enumerate() {
+                    let file = local.join(file.join("/"));
+                    fs::create_dir_all(file.parent().unwrap()).unwrap();
+                    fs::write(file, step.content(index)).unwrap();
+                }
+                worst(
+                    session
+                        .sync_to_remote(&local, &remote(path), &mirror, Arc::new(Silent))
+                        .await?
+                        .failures,
+                )
+            }
+            Operation::Pull(path) => {
+                let (path, local) = (remote(path), self.pulled());
+                worst(
+                    session.sync_to_local(&path, &local, &mirror, Arc::new(Silent)).await?.failures,
+                )
+            }
+            Operation::Publish(path) => {
+                session.publish(&remote(path), &PublishOptions::default(), &Silent).await.map(drop)
+            }
+            Operation::Unpublish(name) => session.unpublish(name).await.map(drop),
+            Operation::Undelete(path) => session.undelete(&remote(path)).await.map(drop),
+            Operation::Untrash(path, removal, to) => {
+                let base = history.now().start(step.user, path).map_or(&path[..1], |root| root.0);
+                let during =
+                    self.revisions[history.at(*removal).time.saturating_sub(1)]..revision(removal);
+                let (rows, path) = (session.trash(&remote(base), true).await?, remote(path));
+                let row =
+                    rows.iter().find(|row| row.path == path && during.contains(&row.revision));
+                let row = row.ok_or_else(|| ClientError::not_found("the trash row"))?;
+                session.restore(&path, Which::Revision(row.revision), &remote(to)).await.map(drop)
+            }
+            Operation::Revert(path) => {
+                let previous = session.stat(&remote(path)).await?.version.saturating_sub(1);
+                session.restore_version(&remote(path), previous).await.map(drop)
+            }
+            Operation::Restore(path, moment) => {
+                let path = remote(path);
+                session.restore(&path, Which::Revision(revision(moment)), &path).await.map(drop)
+            }
+            Operation::Rollback(path, moment) => {
+                let (path, moment) = (remote(path), Moment::Revision(revision(moment)));
+                worst(
+                    session
+                        .restore_tree(&path, moment, SetBackMode::Apply, Arc::new(Silent))
+                        .await?
+                        .failures,
+                )
+            }
+            Operation::Login => {
+                self.login(step.user).await;
+                Ok(())
+            }
+            Operation::Check | Operation::Past(_) => Ok(()),
+        }
+    }
+}
+
+/// The result of an operation on a tree. A plain rejection of one item must not hide a false alarm about another.
+fn worst(failures: Vec<(String, ClientError)>) -> Result<(), ClientError> {
+    failures.into_iter().map(|(_, error)| error).min_by_key(is_rejection).map_or(Ok(()), Err)
+}

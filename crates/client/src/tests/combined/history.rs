@@ -1,0 +1,128 @@
+//! The model's past: a copy of the state after each step, and how much of it a user sees (S61). Owners see all of it. For
+//! other users there is a lower and an upper bound.
+
+use std::collections::BTreeSet;
+
+use coffer_model::object::Role;
+
+use super::model::{Grant, Id, Name, Path, State, USERS};
+use super::operations::{After, Step};
+
+pub(super) struct History {
+    /// Indexed by [`State::time`].
+    pub(super) states: Vec<State>,
+    /// Every path that has led to an item.
+    pub(super) paths: BTreeSet<Path>,
+}
+
+impl History {
+    pub(super) fn new() -> Self {
+        let mut state = State::default();
+        for user in USERS {
+            state.create_home(user, user);
+        }
+        Self { states: vec![state], paths: BTreeSet::new() }
+    }
+
+    pub(super) fn now(&self) -> &State {
+        self.states.last().unwrap()
+    }
+
+    pub(super) fn at(&self, After(label): After) -> &State {
+        self.states.iter().rfind(|state| state.label <= label).unwrap()
+    }
+
+    /// The state after a step that changes nothing.
+    pub(super) fn unchanged(&self, step: &Step) -> State {
+        State { time: self.states.len(), label: step.label, actor: step.user, ..self.now().clone() }
+    }
+
+    pub(super) fn push(&mut self, state: State) {
+        self.paths.extend(state.ids().map(|id| state.path(id)));
+        self.states.push(state);
+    }
+
+    /// The items that a path below `root` has led to, newest first, each with its last moment there (S16).
+    pub(super) fn holders(&self, root: Id, names: &[Name]) -> Vec<(Id, &State)> {
+        let mut seen = BTreeSet::new();
+        let held =
+            self.states.iter().rev().filter_map(|state| Some((state.descend(root, names)?, state)));
+        held.filter(|(id, _)| seen.insert(*id)).collect()
+    }
+
+    /// The holders, plus the items that had the name while their folder was elsewhere.
+    pub(super) fn namesakes(&self, root: Id, names: &[Name]) -> BTreeSet<Id> {
+        names.iter().fold([root].into(), |folders, name| {
+            let held =
+                |folder| self.states.iter().filter_map(move |state| state.child(folder, name));
+            folders.into_iter().flat_map(held).collect()
+        })
+    }
+
+    /// The lower bound: the user has held one grant since `time`, or was put on a list below it, and the item has stayed
+    /// in its share.
+    pub(super) fn must_see(&self, user: Name, id: Id, time: usize) -> bool {
+        if sees_everything(self.now(), user, id) {
+            return true;
+        }
+        if id >= self.states[time].items.len() {
+            return false;
+        }
+        let mut held = self.states[time].grants(user, id);
+        for state in &self.states[time + 1..] {
+            let continues = |new: &Grant, old: &Grant| {
+                let is_new = || {
+                    let before = self.states[state.time - 1].list(new.list);
+                    before.is_none_or(|list| !list.members.contains_key(user))
+                };
+                (new.list, new.principal) == (old.list, old.principal)
+                    || new.principal == user && state.is_within(new.list, old.list) && is_new()
+            };
+            let mut grants = state.grants(user, id);
+            grants.retain(|new| {
+                let mut below = state.ancestry(id).take_while(|id| *id != new.list);
+                held.iter().any(|old| continues(new, old))
+                    && below.all(|id| state.items[id].arrived <= time)
+            });
+            held = grants;
+        }
+        !held.is_empty()
+    }
+
+    /// [`Self::must_see`] for an item and the folders that led to it from `root`.
+    pub(super) fn must_find(&self, user: Name, root: Id, id: Id, then: &State) -> bool {
+        let mut way = then.ancestry(id).take_while(|id| *id != root).chain([root]);
+        way.all(|id| self.must_see(user, id, then.time))
+    }
+
+    /// [`Self::must_see`] for a removed item in the trash of `root`.
+    pub(super) fn must_list_in_trash(&self, user: Name, root: Id, id: Id) -> bool {
+        let before = self.now().items[id].removed.unwrap() - 1;
+        let mut way = self.now().ancestry(id).take_while(|id| *id != root).chain([root]);
+        way.all(|id| self.must_see(user, id, before))
+    }
+
+    /// The upper bound: since `time`, the user has had uninterrupted access to the item or to a folder that led to it.
+    pub(super) fn may_see(&self, user: Name, id: Id, time: usize) -> bool {
+        let (then, since) = (&self.states[time], &self.states[time..]);
+        then.ancestry(id).any(|above| {
+            since.iter().any(|state| sees_everything(state, user, above))
+                || then.reaches(user, above, id)
+                    && since.iter().all(|state| state.can(user, Role::Reader, above))
+        })
+    }
+
+    /// [`Self::may_see`] for a version, at the moment when it was replaced or removed.
+    pub(super) fn may_see_version(&self, user: Name, id: Id, index: usize) -> bool {
+        let now = self.now();
+        let replaced = now.items[id].versions.get(index + 1).map(|next| next.time);
+        let removed = now.ancestry(id).find_map(|id| now.items[id].removed);
+        self.may_see(user, id, replaced.or(removed).unwrap_or(now.time))
+    }
+}
+
+/// A group's admins count as owners, except in restricted folders.
+fn sees_everything(state: &State, user: Name, id: Id) -> bool {
+    state.path(id)[0] == user
+        || state.owns(user, id) && state.lists(id).iter().all(|(_, list)| !list.restricted)
+}

@@ -1,0 +1,164 @@
+//! The script language: the operations, their syntax, and how often each is generated.
+
+use coffer_model::object::Role;
+
+use super::model::{GROUPS, NAMES, Name, PUBLIC, Path, USERS};
+
+/// Weights and templates of generated steps. `generate` fills in the upper-case words.
+pub(super) const TEMPLATES: &[(usize, &str)] = &[
+    (4, "mkdir NEW"),
+    (6, "put NEW"),
+    (6, "put ITEM"),
+    (4, "edit ITEM"),
+    (14, "mv ITEM NEW"),
+    (8, "rm ITEM"),
+    (14, "share ITEM PRINCIPAL ROLE"),
+    (6, "unshare ITEM PRINCIPAL"),
+    (4, "restrict ITEM"),
+    (2, "unrestrict ITEM"),
+    (3, "add GROUP USER MEMBERSHIP"),
+    (3, "remove GROUP USER"),
+    (4, "sync NEW FILES"),
+    (2, "pull FOLDER"),
+    (2, "publish ITEM"),
+    (1, "unpublish NAME"),
+    (3, "undelete OLD"),
+    (4, "untrash ROW"),
+    (1, "untrash ROW NEW"),
+    (2, "revert ITEM"),
+    (4, "restore OLD MOMENT"),
+    (6, "rollback FOLDER MOMENT"),
+    (3, "login"),
+    (2, "check"),
+    (3, "past MOMENT"),
+];
+
+/// The state after the step with this label, written `@label`. Labels keep their meaning when a script is shrunk.
+#[derive(Clone, Copy)]
+pub(super) struct After(pub(super) usize);
+
+#[derive(Clone)]
+pub(super) enum Operation {
+    Mkdir(Path),
+    Put(Path),
+    /// Overwrites a file from its second byte on.
+    Edit(Path),
+    Move(Path, Path),
+    Remove(Path),
+    List(Path, ListChange),
+    CreateGroup(Name),
+    /// Sets a user's role in a group, or removes the user.
+    Membership(Name, Name, Option<Role>),
+    /// `sync --delete` from a local folder with these files.
+    Sync(Path, Vec<Path>),
+    /// `sync --delete` to a local folder, which is then compared with the model.
+    Pull(Path),
+    Publish(Path),
+    Unpublish(Name),
+    /// Restores what a path held last.
+    Undelete(Path),
+    /// Restores the trash row that a step made, from its listed path to the second one.
+    Untrash(Path, After, Path),
+    /// Restores a file's previous version by number.
+    Revert(Path),
+    /// Restores what a path held at a revision.
+    Restore(Path, After),
+    /// `restore --at` of a folder.
+    Rollback(Path, After),
+    /// Continues on a new machine.
+    Login,
+    /// Compares everything the user sees with the model.
+    Check,
+    /// Compares what the user sees with `--at`.
+    Past(After),
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum ListChange {
+    Share(Name, Role),
+    Unshare(Name),
+    Restrict(bool),
+}
+
+/// One line of a script: `LABEL USER VERB ARGUMENTS`.
+#[derive(Clone)]
+pub(super) struct Step {
+    pub(super) label: usize,
+    pub(super) user: Name,
+    pub(super) operation: Operation,
+    pub(super) line: String,
+}
+
+impl Step {
+    pub(super) fn parse(line: &str) -> Self {
+        let words: Vec<&str> = line.split(' ').collect();
+        let after = |word: &str| After(word[1..].parse().unwrap());
+        let operation = match words[2..] {
+            ["mkdir", at] => Operation::Mkdir(path(at)),
+            ["put", at] => Operation::Put(path(at)),
+            ["edit", at] => Operation::Edit(path(at)),
+            ["mv", from, to] => Operation::Move(path(from), path(to)),
+            ["rm", at] => Operation::Remove(path(at)),
+            ["share", at, who, it] => {
+                Operation::List(path(at), ListChange::Share(name(who), role(it)))
+            }
+            ["unshare", at, who] => Operation::List(path(at), ListChange::Unshare(name(who))),
+            ["restrict", at] => Operation::List(path(at), ListChange::Restrict(true)),
+            ["unrestrict", at] => Operation::List(path(at), ListChange::Restrict(false)),
+            ["create", group] => Operation::CreateGroup(name(group)),
+            ["add", group, who, it] => {
+                Operation::Membership(name(group), name(who), Some(role(it)))
+            }
+            ["remove", group, who] => Operation::Membership(name(group), name(who), None),
+            ["sync", at, files] => Operation::Sync(path(at), files.split(',').map(path).collect()),
+            ["pull", at] => Operation::Pull(path(at)),
+            ["publish", at] => Operation::Publish(path(at)),
+            ["unpublish", item] => Operation::Unpublish(name(item)),
+            ["undelete", at] => Operation::Undelete(path(at)),
+            ["untrash", at, step] => Operation::Untrash(path(at), after(step), path(at)),
+            ["untrash", at, step, to] => Operation::Untrash(path(at), after(step), path(to)),
+            ["revert", at] => Operation::Revert(path(at)),
+            ["restore", at, step] => Operation::Restore(path(at), after(step)),
+            ["rollback", at, step] => Operation::Rollback(path(at), after(step)),
+            ["login"] => Operation::Login,
+            ["check"] => Operation::Check,
+            ["past", step] => Operation::Past(after(step)),
+            _ => panic!("invalid step `{line}`"),
+        };
+        Self {
+            label: words[0].parse().unwrap(),
+            user: name(words[1]),
+            operation,
+            line: line.to_owned(),
+        }
+    }
+
+    pub(super) fn verb(&self) -> &str {
+        self.line.split(' ').nth(2).unwrap()
+    }
+
+    /// The content of the step's `index`th file. Its length is unique and identifies it in listings. Every fifth step writes
+    /// enough to need a chunk.
+    pub(super) fn content(&self, index: usize) -> Vec<u8> {
+        let length = self.label * 10 + index + if self.label.is_multiple_of(5) { 5000 } else { 0 };
+        crate::tests::noise(length, length.to_le_bytes()[0])
+    }
+}
+
+fn name(word: &str) -> Name {
+    let mut known = NAMES.into_iter().chain(USERS).chain(GROUPS).chain([PUBLIC]);
+    known.find(|name| *name == word).unwrap_or_else(|| panic!("unknown name `{word}`"))
+}
+
+fn path(word: &str) -> Path {
+    word.trim_start_matches('/').split('/').map(name).collect()
+}
+
+fn role(word: &str) -> Role {
+    match word {
+        "reader" => Role::Reader,
+        "writer" => Role::Writer,
+        "admin" => Role::Admin,
+        _ => panic!("unknown role `{word}`"),
+    }
+}

@@ -1,0 +1,407 @@
+//! What each operation does to the model, and when it must be rejected.
+
+use std::rc::Rc;
+
+use coffer_model::object::Role;
+
+use super::history::History;
+use super::model::{GROUPS, Id, List, Name, PUBLIC, Path, Place, State};
+use super::operations::{ListChange, Operation, Step};
+
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub(super) enum Expect {
+    Success,
+    /// The step fails and changes nothing.
+    Rejection,
+    /// Success or rejection: the step needs a past that the user may be denied.
+    Either,
+    /// The step takes effect, and reports items that it left out.
+    Partial,
+    /// The model cannot tell the effect. The step must raise no false alarm, and ends the run.
+    Unspecified,
+}
+
+/// The expected outcome, and the state if the step takes effect.
+pub(super) fn predict(history: &History, step: &Step) -> (Expect, State) {
+    let (state, user) = (history.unchanged(step), step.user);
+    let mut change = Change { history, state, user };
+    (change.apply(step).unwrap_or(Expect::Rejection), change.state)
+}
+
+/// A step in progress. Its methods return `None` for a rejection.
+struct Change<'a> {
+    history: &'a History,
+    state: State,
+    user: Name,
+}
+
+fn require(condition: bool) -> Option<()> {
+    condition.then_some(())
+}
+
+impl Change<'_> {
+    fn apply(&mut self, step: &Step) -> Option<Expect> {
+        let (history, now, user) = (self.history, self.history.now(), self.user);
+        match &step.operation {
+            Operation::Mkdir(path) => {
+                let (parent, name) = self.slot(path)?;
+                require(now.child(parent, name).is_none())?;
+                self.state.create(parent, name);
+            }
+            Operation::Put(path) => self.put(path, &step.content(0))?,
+            Operation::Edit(path) => {
+                let id = self.open(path, Role::Writer)?;
+                let (old, new) = (now.content(id)?, step.content(0));
+                let rest = old.get(1 + new.len()..).unwrap_or_default();
+                self.state.write(id, [&old[..1], &new, rest].concat().into());
+            }
+            Operation::Move(from, to) if from == to => return Some(Expect::Either),
+            Operation::Move(from, to) => self.rename(from, to)?,
+            Operation::Remove(path) => self.state.remove(self.removable(path)?),
+            Operation::List(path, change) => self.change_list(path, *change)?,
+            Operation::CreateGroup(group) => self.state.create_home(group, user),
+            Operation::Membership(group, who, role) => self.change_group(group, who, *role)?,
+            Operation::Sync(path, files) => return self.sync(path, files, step),
+            Operation::Pull(path) => {
+                if matches!(now.resolve(user, path), Place::Way(_)) {
+                    return Some(Expect::Either);
+                }
+                let id = self.open(path, Role::Reader).filter(|id| now.is_folder(*id))?;
+                require(self.can_throughout(Role::Reader, id))?;
+            }
+            Operation::Publish(path) => return self.publish(path),
+            Operation::Unpublish(name) => self.state.remove(self.removable(&[user, PUBLIC, name])?),
+            Operation::Undelete(path) => return self.undelete(path),
+            Operation::Untrash(path, step, to) => return self.untrash(path, history.at(*step), to),
+            Operation::Revert(path) => {
+                let id = self.open(path, Role::Writer).filter(|id| !now.is_folder(*id));
+                let Some([.., _, last]) = id.map(|id| &now.items[id].versions[..]) else {
+                    return Some(Expect::Unspecified);
+                };
+                let then = &history.states[last.time - 1];
+                return self.restore(id?, then, path, history.must_see(user, id?, then.time));
+            }
+            Operation::Restore(path, step) => {
+                let (then, (base, root)) = (history.at(*step), now.start(user, path)?);
+                let id = then.descend(root, &path[base.len()..]);
+                let Some(id) = id.filter(|_| self.is_plain(path)) else {
+                    return Some(Expect::Unspecified);
+                };
+                return self.restore(id, then, path, history.must_find(user, root, id, then));
+            }
+            Operation::Rollback(path, step) => return self.roll_back(path, history.at(*step)),
+            Operation::Login | Operation::Check | Operation::Past(_) => {}
+        }
+        Some(Expect::Success)
+    }
+
+    fn open(&self, path: &[Name], role: Role) -> Option<Id> {
+        self.state.resolve(self.user, path).item().filter(|id| self.state.can(self.user, role, *id))
+    }
+
+    fn can_throughout(&self, role: Role, id: Id) -> bool {
+        self.state.subtree(id).into_iter().all(|id| self.state.can(self.user, role, id))
+    }
+
+    /// Whether the path is followed from the outermost share on it, as it is at any past moment.
+    fn is_plain(&self, path: &[Name]) -> bool {
+        let mut roots = self.state.roots(self.user).into_iter();
+        roots.find(|(stored, _)| path.starts_with(stored)) == self.state.start(self.user, path)
+    }
+
+    /// Only owners move or remove a restricted item or a folder above it (S57).
+    fn is_pinned(&self, id: Id) -> bool {
+        let is_restricted = |id| self.state.list(id).is_some_and(|list| list.restricted);
+        !self.state.owns(self.user, id) && self.state.subtree(id).into_iter().any(is_restricted)
+    }
+
+    /// The folder and name of a path whose entry the user may create, replace or remove.
+    fn slot(&self, path: &[Name]) -> Option<(Id, Name)> {
+        let parent = match self.state.resolve(self.user, path) {
+            Place::Entry(id) if !self.is_pinned(id) => self.state.items[id].parent?,
+            Place::Missing(parent, names) if names.len() == 1 => parent,
+            _ => return None,
+        };
+        self.state.can(self.user, Role::Writer, parent).then_some((parent, *path.last()?))
+    }
+
+    fn removable(&self, path: &[Name]) -> Option<Id> {
+        let (parent, name) = self.slot(path)?;
+        self.state.child(parent, name)
+    }
+
+    fn create_parents(&mut self, path: &[Name]) -> Option<()> {
+        if let Place::Missing(mut at, names) = self.state.resolve(self.user, path) {
+            require(self.state.can(self.user, Role::Writer, at))?;
+            for name in &names[..names.len() - 1] {
+                at = self.state.create(at, name);
+            }
+        }
+        Some(())
+    }
+
+    fn put(&mut self, path: &[Name], content: &[u8]) -> Option<()> {
+        let id = if self.state.resolve(self.user, path).item().is_some() {
+            self.open(path, Role::Writer).filter(|id| !self.state.is_folder(*id))?
+        } else {
+            let (parent, name) = self.slot(path)?;
+            self.state.create(parent, name)
+        };
+        self.state.write(id, content.into());
+        Some(())
+    }
+
+    fn rename(&mut self, from: &[Name], to: &[Name]) -> Option<()> {
+        let (id, (parent, name)) = (self.removable(from)?, self.slot(to)?);
+        require(from[0] == to[0] && !to.starts_with(from) && !self.state.is_within(parent, id))?;
+        if let Some(target) = self.state.child(parent, name) {
+            require(target != id && self.state.is_folder(target) == self.state.is_folder(id))?;
+            require(self.state.children(target).next().is_none())?;
+        }
+        self.state.link(id, parent, name);
+        Some(())
+    }
+
+    fn change_list(&mut self, path: &[Name], change: ListChange) -> Option<()> {
+        require(path.len() > 1)?;
+        let (id, owner) = (self.open(path, Role::Admin)?, path[0]);
+        let first = || List { members: [(owner, Role::Admin)].into(), ..List::default() };
+        let mut list = self.state.list(id).cloned().unwrap_or_else(first);
+        match change {
+            ListChange::Share(who, role) => {
+                self.state.home(who)?;
+                require(list.members.insert(who, role).is_none() || who != owner)?;
+            }
+            ListChange::Unshare(who) => {
+                list.members.remove(who)?;
+                require(who != owner || GROUPS.contains(&owner) && list.restricted)?;
+            }
+            ListChange::Restrict(true) => {
+                if !list.restricted && GROUPS.contains(&owner) {
+                    list.members.remove(owner);
+                }
+                list.members.entry(self.user).or_insert(Role::Admin);
+                list.restricted = true;
+            }
+            ListChange::Restrict(false) => {
+                if std::mem::take(&mut list.restricted) {
+                    self.state.items[id].arrived = self.state.time;
+                }
+            }
+        }
+        require(list.members.values().any(|role| *role == Role::Admin))?;
+        self.state.items[id].list = Some(List { path: path.to_vec(), ..list });
+        Some(())
+    }
+
+    fn change_group(&mut self, group: Name, who: Name, role: Option<Role>) -> Option<()> {
+        let home = self.state.home(group)?;
+        require(self.state.owns(self.user, home))?;
+        let members = &mut self.state.items[home].list.as_mut()?.members;
+        match role {
+            Some(role) => _ = members.insert(who, role),
+            None => _ = members.remove(who)?,
+        }
+        require(members.values().any(|role| *role == Role::Admin))
+    }
+
+    fn sync(&mut self, path: &[Name], files: &[Path], step: &Step) -> Option<Expect> {
+        self.create_parents(path)?;
+        let root = match self.state.resolve(self.user, path) {
+            Place::Missing(parent, names) => self.state.create(parent, names[0]),
+            _ => self.open(path, Role::Reader).filter(|id| self.state.is_folder(*id))?,
+        };
+        require(
+            self.state.subtree(root).iter().any(|id| self.state.can(self.user, Role::Writer, *id)),
+        )?;
+        if !self.can_throughout(Role::Writer, root)
+            || self.state.children(root).any(|id| self.is_pinned(id))
+        {
+            return Some(Expect::Unspecified);
+        }
+        let mut kept = vec![root];
+        for (index, file) in files.iter().enumerate() {
+            let mut at = root;
+            for (depth, name) in file.iter().enumerate() {
+                let fits = |id: &Id| self.state.is_folder(*id) == (depth + 1 < file.len());
+                let existing = self.state.child(at, name).filter(fits);
+                at = existing.unwrap_or_else(|| self.state.create(at, name));
+                kept.push(at);
+            }
+            self.state.write(at, step.content(index).into());
+        }
+        self.keep_only(&kept);
+        Some(Expect::Success)
+    }
+
+    /// Removes all other items from these folders.
+    fn keep_only(&mut self, kept: &[Id]) {
+        let children: Vec<Id> = kept.iter().flat_map(|id| self.state.children(*id)).collect();
+        for id in children.into_iter().filter(|id| !kept.contains(id)) {
+            self.state.remove(id);
+        }
+    }
+
+    fn publish(&mut self, path: &[Name]) -> Option<Expect> {
+        let (now, user) = (self.history.now(), self.user);
+        require(path.len() > 1 && !path.starts_with(&[user, PUBLIC]))?;
+        let source = match now.resolve(user, path) {
+            Place::Blocked | Place::Missing(..) => return None,
+            place => place.item().filter(|id| self.can_throughout(Role::Reader, *id)),
+        };
+        let Some(source) = source else { return Some(Expect::Unspecified) };
+        let target = [user, PUBLIC, path.last()?];
+        self.create_parents(&target)?;
+        let (public, name) = self.slot(&target)?;
+        let (members, path) = ([(user, Role::Admin)].into(), vec![user, PUBLIC]);
+        self.state.items[public].list =
+            Some(List { members, restricted: true, public: true, path });
+        self.copy(source, public, name);
+        Some(Expect::Success)
+    }
+
+    fn copy(&mut self, source: Id, parent: Id, name: Name) {
+        let now = self.history.now();
+        let file = self
+            .state
+            .child(parent, name)
+            .filter(|id| !now.is_folder(*id) && !now.is_folder(source));
+        let copy = file.unwrap_or_else(|| self.state.create(parent, name));
+        if let Some(content) = now.content(source) {
+            self.state.write(copy, content.to_vec().into());
+        }
+        for child in now.children(source) {
+            self.copy(child, copy, now.items[child].name);
+        }
+    }
+
+    fn undelete(&mut self, path: &[Name]) -> Option<Expect> {
+        let (history, user) = (self.history, self.user);
+        require(matches!(self.state.resolve(user, path), Place::Missing(..)))?;
+        let (base, root) = history.now().start(user, path)?;
+        let names = &path[base.len()..];
+        let (holders, namesakes) = (history.holders(root, names), history.namesakes(root, names));
+        if holders.len() != namesakes.len() {
+            return Some(Expect::Unspecified);
+        }
+        let &(id, then) = holders.first()?;
+        let is_visible = history.must_find(user, root, id, then);
+        if !is_visible && holders.len() > 1 {
+            return Some(Expect::Unspecified);
+        }
+        self.restore(id, then, path, is_visible)
+    }
+
+    fn untrash(&mut self, path: &[Name], removal: &State, to: &[Name]) -> Option<Expect> {
+        let (history, now) = (self.history, self.history.now());
+        let root = now.start(self.user, path)?;
+        let mut rows = now.ids().filter(|id| {
+            now.items[*id].removed == Some(removal.time)
+                && now.is_within(*id, root.1)
+                && now.path_from(root, *id) == path
+        });
+        let id = rows.next()?;
+        if rows.next().is_some() || path[0] != to[0] {
+            return Some(Expect::Unspecified);
+        }
+        self.restore(id, now, to, history.must_list_in_trash(self.user, root.1, id))
+    }
+
+    /// Restores an item with the content it had `then` (S15 to S17).
+    fn restore(&mut self, id: Id, then: &State, to: &[Name], is_visible: bool) -> Option<Expect> {
+        let now = self.history.now();
+        self.create_parents(to)?;
+        let has_new_parents = self.state.items.len() > now.items.len();
+        let version = then.items[id].versions.len().saturating_sub(1);
+        let allowed = self
+            .put_back(id, then, to)
+            .filter(|_| self.history.may_see_version(self.user, id, version));
+        match allowed {
+            Some(expect) if is_visible => Some(expect),
+            // A failed restore may leave the new parents behind.
+            _ if has_new_parents => Some(Expect::Unspecified),
+            Some(_) => Some(Expect::Either),
+            None => None,
+        }
+    }
+
+    fn put_back(&mut self, id: Id, then: &State, to: &[Name]) -> Option<Expect> {
+        let (now, user) = (self.history.now(), self.user);
+        let is_current = then.items[id].versions.len() == now.items[id].versions.len();
+        if now.resolve(user, to).item() == Some(id) {
+            if is_current {
+                return Some(Expect::Either);
+            }
+        } else if now.is_live(id) {
+            // A file that lives elsewhere is copied.
+            self.put(to, then.content(id)?)?;
+            return Some(Expect::Success);
+        } else {
+            let (parent, name) = self.slot(to)?;
+            require(now.can(user, Role::Writer, now.items[id].parent?))?;
+            require(now.items[id].removed.is_some() || !self.is_pinned(id))?;
+            self.state.link(id, parent, name);
+        }
+        if !is_current {
+            require(self.state.can(user, Role::Writer, id))?;
+            self.state.write(id, Rc::clone(then.content(id)?));
+        }
+        Some(Expect::Success)
+    }
+
+    /// `restore --at` (S53).
+    fn roll_back(&mut self, path: &[Name], then: &State) -> Option<Expect> {
+        let (history, now, user) = (self.history, self.history.now(), self.user);
+        let (base, root) = now.start(user, path)?;
+        if !then.is_live(root) || !self.is_plain(path) {
+            return Some(Expect::Unspecified);
+        }
+        let Some(folder) = then.descend(root, &path[base.len()..]) else {
+            return (path[0] != user).then_some(Expect::Unspecified);
+        };
+        require(then.is_folder(folder) && history.may_see(user, folder, then.time))?;
+        let current = now.resolve(user, path).item();
+        let wanted = then.subtree(folder);
+        let touched: Vec<Id> =
+            wanted.iter().chain(&current).flat_map(|id| now.subtree(*id)).collect();
+        if touched.iter().all(|id| !now.can(user, Role::Writer, *id)) && current == Some(folder) {
+            return Some(Expect::Either);
+        }
+        let is_free = |id: &Id| {
+            let stays = *id == folder && current == Some(folder);
+            now.can(user, Role::Writer, *id)
+                && (stays
+                    || !self.is_pinned(*id)
+                        && now.can(user, Role::Writer, now.items[*id].parent.unwrap()))
+        };
+        if !touched.iter().all(is_free)
+            || !wanted.iter().all(|id| history.must_find(user, root, *id, then))
+        {
+            return Some(Expect::Unspecified);
+        }
+        let has_moved_out =
+            |id| now.is_live(id) && !current.is_some_and(|current| now.is_within(id, current));
+        if current != Some(folder) {
+            let (parent, name) = self.slot(path)?;
+            require(!has_moved_out(folder))?;
+            self.state.link(folder, parent, name);
+        }
+        let (mut kept, mut expect) = (vec![folder], Expect::Success);
+        for &id in &wanted[1..] {
+            let (parent, name) = (then.items[id].parent?, then.items[id].name);
+            if !kept.contains(&parent) || has_moved_out(id) {
+                expect = Expect::Partial;
+                continue;
+            }
+            kept.push(id);
+            self.state.link(id, parent, name);
+            if let Some(content) = then.content(id)
+                && !Rc::ptr_eq(content, now.content(id)?)
+            {
+                self.state.write(id, Rc::clone(content));
+            }
+        }
+        self.keep_only(&kept);
+        Some(expect)
+    }
+}
