@@ -9,6 +9,7 @@
 //! |---|---|
 //! | `COFFER_SEED` | the first seed |
 //! | `SEEDS` | the number of seeds |
+//! | `COFFER_SHRINK` | the number of failures to shrink; 1 by default |
 //! | `COFFER_SCRIPTS` | a file to replay in place of `regressions.txt` |
 //!
 //! To add an operation, give it a variant, a syntax and a template in [`operations`]. The compiler then asks for its
@@ -39,24 +40,26 @@ fn setting(name: &str, default: u64) -> u64 {
 
 /// Proves S15, S16, S53, S56, S57, S58, S61, S62, S63, S64, S66 of docs/semantics.md.
 #[test]
+#[expect(clippy::print_stderr, reason = "a long run reports each failure at once")]
 fn random_scripts_match_the_model() {
     let (first, count) = (setting("COFFER_SEED", 0), setting("SEEDS", SEEDS_DEFAULT));
-    let (mut succeeded, mut symptoms, mut reports) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+    let (mut succeeded, mut failed) = (BTreeSet::new(), 0);
     for seed in first..first + count {
-        let script = generate::script(seed);
+        let mut script = generate::script(seed);
         match runner::run(&script) {
             Ok(verbs) => succeeded.extend(verbs),
             Err(mut failure) => {
-                // Shrinking is slow, so it is done once per symptom.
-                let mut shrunk = String::new();
-                if symptoms.insert(failure.symptom.clone()) {
-                    (shrunk, failure) = runner::shrink(script, failure);
+                failed += 1;
+                script.retain(|step| step.label <= failure.label);
+                if failed <= setting("COFFER_SHRINK", 1) {
+                    (script, failure) = runner::shrink(script, failure);
                 }
-                reports.push(format!("COFFER_SEED={seed} SEEDS=1: {failure}\n{shrunk}"));
+                let lines: String = script.into_iter().map(|step| step.line + "\n").collect();
+                eprintln!("# COFFER_SEED={seed} SEEDS=1: {failure}\n{lines}");
             }
         }
     }
-    assert!(reports.is_empty(), "{} of {count} seeds failed\n{}", reports.len(), reports.concat());
+    assert!(failed == 0, "{failed} of {count} seeds failed");
     if count >= SEEDS_FOR_COVERAGE {
         for (_, template) in TEMPLATES {
             let verb = template.split(' ').next().unwrap();

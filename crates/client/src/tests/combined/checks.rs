@@ -9,7 +9,7 @@ use coffer_model::object::{Kind, Role};
 
 use super::execute::{Cluster, principal, remote};
 use super::history::History;
-use super::model::{GROUPS, Id, Name, Path, Place, State, USERS, join, show};
+use super::model::{GROUPS, Id, List, Name, Path, Place, State, USERS, join, show};
 use super::predict::Expect;
 use super::runner::{Failure, judge};
 use crate::local_trash::TRASH;
@@ -35,7 +35,10 @@ impl<'a> Checks<'a> {
             match now.resolve(user, path) {
                 Place::Root(id) | Place::Entry(id) => {
                     let is_open = now.can(user, Role::Reader, id);
-                    if self.read(self.session, now, path, id, between(is_open, is_open)).await? {
+                    self.read(self.session, now, path, id, between(is_open, is_open)).await?;
+                    if (is_open || now.owns(user, id))
+                        && (now.list(id).is_some() || !now.is_folder(id))
+                    {
                         self.access(path, id).await?;
                     }
                 }
@@ -164,9 +167,7 @@ impl<'a> Checks<'a> {
             let version = &now.items[id].versions[index];
             (version.time, history.states[version.time].actor, version.content.len() as u64)
         };
-        let namesakes = history.namesakes(root, names);
-        let versions = |id: Id| (0..now.items[id].versions.len()).map(move |index| (id, index));
-        let mut may: Vec<_> = namesakes.into_iter().flat_map(versions).collect();
+        let mut may = Vec::from_iter(history.versions_held(root, names));
         if may.is_empty() {
             return Ok(());
         }
@@ -248,19 +249,12 @@ impl<'a> Checks<'a> {
         let (now, owner) = (self.now, path[0]);
         let is_real = now.start(self.user, path).is_some_and(|(base, _)| base.len() == 1);
         let known = |path: String| if is_real { path } else { String::new() };
-        let mut expected = BTreeSet::new();
+        let is_personal = USERS.contains(&owner);
+        let mut expected = Vec::from_iter(is_personal.then_some((owner, Role::Admin, None)));
         for (at, list) in now.lists(id) {
-            for (&who, &role) in &list.members {
-                let is_inherited = at != id && (who != owner || GROUPS.contains(&owner));
-                expected.insert((who, role, is_inherited.then(|| known(show(&now.path(at))))));
-            }
-            if list.public {
-                expected.insert((
-                    EVERYBODY,
-                    Role::Reader,
-                    (at != id).then(|| known(show(&now.path(at)))),
-                ));
-            }
+            let through = (at != id).then(|| known(show(&now.path(at))));
+            let listed = members(list).filter(|(who, _)| !is_personal || *who != owner);
+            expected.extend(listed.map(|(who, role)| (who, role, through.clone())));
         }
         let grants = succeeds("access", path, self.session.access(&remote(path)).await)?;
         let found = grants.iter().map(|it| {
@@ -287,44 +281,46 @@ impl<'a> Checks<'a> {
         same("list", &[], entries.iter().map(|entry| entry.name.as_str()), homes)
     }
 
-    /// `shared --by-me` and `access --user`, for the user's own home.
+    /// `shared --by-me` and `access --user`: exact for the user's home, and a lower bound for the homes of groups.
     async fn outgoing_shares(&self) -> Result<(), Failure> {
         let Self { now, user, .. } = *self;
-        let home = remote(&[user]);
-        let mut shares = now.subtree(now.home(user).unwrap());
-        shares.retain(|id| now.list(*id).is_some());
-        let mut expected = Vec::new();
-        for &id in &shares {
-            let list = now.list(id).unwrap();
-            let members = list
-                .members
-                .clone()
-                .into_iter()
-                .chain(list.public.then_some((EVERYBODY, Role::Reader)));
-            expected.extend(
-                members
-                    .filter(|(who, _)| *who != user)
-                    .map(|(who, role)| (show(&now.path(id)), who, role)),
-            );
-        }
-        let report = succeeds("shared --by-me", &[], self.session.shared_by_me().await)?;
-        let own = report.iter().filter(|(path, _)| home.contains(path));
-        let found = own.flat_map(|(path, grants)| {
-            grants.iter().map(|it| (path.to_string(), it.user.as_str(), it.role))
-        });
-        same("shared --by-me", &[], found, expected)?;
-
         let other =
             USERS.into_iter().filter(|other| *other != user).cycle().nth(now.label).unwrap();
+        let (mut by_me, mut with_other) = (Vec::new(), Vec::new());
+        for id in now
+            .ids()
+            .filter(|id| now.list(*id).is_some() && now.is_live(*id) && now.owns(user, *id))
+        {
+            let (path, list) = (now.path(id), now.list(id).unwrap());
+            if now.items[id]
+                .parent
+                .is_some_and(|parent| now.reaches(user, now.home(path[0]).unwrap(), parent))
+            {
+                let guests = members(list).filter(|(who, _)| ![user, path[0]].contains(who));
+                by_me.extend(guests.map(|(who, role)| (show(&path), who, role)));
+                let grants = now.grants(other, id).into_iter();
+                let listed = grants.filter(|it| {
+                    it.list == id && (it.principal != path[0] || now.is_restricted(id))
+                });
+                with_other.extend(listed.map(|it| it.role).max().map(|role| (show(&path), role)));
+            }
+        }
+        let home = show(&[user]);
+
+        let report = succeeds("shared --by-me", &[], self.session.shared_by_me().await)?;
+        let found = report.iter().flat_map(|(path, grants)| {
+            grants.iter().map(|it| (path.to_string(), it.user.as_str(), it.role))
+        });
+        let found: BTreeSet<_> =
+            found.filter(|row| row.0.starts_with(&home) || by_me.contains(row)).collect();
+        same("shared --by-me", &[], found, by_me)?;
+
         let items =
             succeeds("access --user", &[other], self.session.shared_with(&principal(other)).await)?;
-        let own = items.iter().filter(|item| home.contains(&item.path));
-        let best = own
-            .filter(|it| !items.iter().any(|other| other.path == it.path && other.role > it.role));
-        let expected = shares
-            .iter()
-            .filter_map(|id| Some((show(&now.path(*id)), now.listed_role(other, *id)?)));
-        same("access --user", &[other], best.map(|it| (it.path.to_string(), it.role)), expected)
+        let found = items.iter().map(|it| (it.path.to_string(), it.role));
+        let found: BTreeSet<_> =
+            found.filter(|row| row.0.starts_with(&home) || with_other.contains(row)).collect();
+        same("access --user", &[other], found, with_other)
     }
 
     async fn groups(&self) -> Result<(), Failure> {
@@ -346,8 +342,9 @@ impl<'a> Checks<'a> {
     }
 }
 
-/// How access reports name the readers of a public folder.
-const EVERYBODY: Name = "everybody";
+fn members(list: &List) -> impl Iterator<Item = (Name, Role)> {
+    list.members.clone().into_iter().chain(list.public.then_some(("everybody", Role::Reader)))
+}
 
 fn between(must: bool, may: bool) -> Expect {
     match (must, may) {

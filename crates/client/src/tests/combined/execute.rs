@@ -120,6 +120,7 @@ impl Cluster {
                 };
                 session.change_group(&principal(group), &change).await.map(drop)
             }
+            Operation::RotateKeys(path) => session.rotate_keys(&remote(path)).await.map(drop),
             Operation::Sync(path, files) => {
                 let local = self.dir.path().join(step.label.to_string());
                 for (index, file) in files.iter().enumerate() {

@@ -1,7 +1,9 @@
 //! Turns a seed into a script. It consults only the model, so a seed gives the same script whatever the engine does.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::history::History;
-use super::model::{GROUPS, NAMES, Name, PUBLIC, Path, USERS, join, show};
+use super::model::{GROUPS, Id, NAMES, Name, PUBLIC, Path, USERS, join, show};
 use super::operations::{Step, TEMPLATES};
 use super::predict::{Expect, predict};
 
@@ -75,10 +77,12 @@ struct Generator {
 impl Generator {
     fn add(&mut self, user: Option<Name>, template: &str) {
         let may_fail = self.random.below(6) == 0;
+        let mut paths = BTreeMap::new();
         for _ in 0..ATTEMPTS {
             let user = user.or_else(|| self.random.pick(USERS)).unwrap();
+            let paths = paths.entry(user).or_insert_with(|| self.history.now().paths(user));
             let words: Option<Vec<String>> =
-                template.split(' ').map(|word| self.fill(user, word)).collect();
+                template.split(' ').map(|word| self.fill(paths, word)).collect();
             let Some(words) = words else { continue };
             let text = format!("{user} {}", words.join(" "));
             let step = next_step(&self.script, &text);
@@ -97,13 +101,13 @@ impl Generator {
         }
     }
 
-    fn fill(&mut self, user: Name, word: &str) -> Option<String> {
+    fn fill(&mut self, paths: &BTreeSet<(Path, Id)>, word: &str) -> Option<String> {
         let Self { random, history, home, .. } = self;
         let now = history.now();
         let anywhere = random.below(12) == 0;
         // Only `publish` manages the public folder itself.
         let fits = |path: &Path| (anywhere || path[0] == *home) && path.last() != Some(&PUBLIC);
-        let live = || now.paths(user).into_iter().filter(|(path, _)| fits(path));
+        let live = || paths.iter().filter(|(path, _)| fits(path));
         let folders = || live().filter(|(_, id)| now.is_folder(*id)).map(|(path, _)| path);
         Some(match word {
             "USER" => random.pick(USERS)?.to_owned(),
@@ -114,15 +118,15 @@ impl Generator {
             "NAME" => random.pick(NAMES)?.to_owned(),
             "FILES" => random.pick(FILES)?.to_owned(),
             "MOMENT" => format!("@{}", random.pick(5..=now.label)?),
-            "FOLDER" => show(&random.pick(folders())?),
-            "NEW" => show(&join(&random.pick(folders())?, random.pick(NAMES)?)),
+            "FOLDER" => show(random.pick(folders())?),
+            "NEW" => show(&join(random.pick(folders())?, random.pick(NAMES)?)),
             "OLD" => show(random.pick(history.paths.iter().filter(|path| fits(path)))?),
             "ITEM" => {
                 // Folders and shares are where features meet.
                 let weight =
                     |id| 1 + usize::from(now.is_folder(id)) + usize::from(now.list(id).is_some());
                 let items = live().filter(|(path, _)| path.len() > 1);
-                show(&random.pick(items.flat_map(|(path, id)| vec![path; weight(id)]))?)
+                show(random.pick(items.flat_map(|(path, id)| vec![path; weight(*id)]))?)
             }
             "ROW" => {
                 let rows = now.ids().filter_map(|id| Some((now.items[id].removed?, now.path(id))));

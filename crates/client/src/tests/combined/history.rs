@@ -50,13 +50,15 @@ impl History {
         held.filter(|(id, _)| seen.insert(*id)).collect()
     }
 
-    /// The holders, plus the items that had the name while their folder was elsewhere.
-    pub(super) fn namesakes(&self, root: Id, names: &[Name]) -> BTreeSet<Id> {
-        names.iter().fold([root].into(), |folders, name| {
-            let held =
-                |folder| self.states.iter().filter_map(move |state| state.child(folder, name));
-            folders.into_iter().flat_map(held).collect()
-        })
+    /// The versions, by item and index, that a path has held, also in the middle of a step.
+    pub(super) fn versions_held(&self, root: Id, names: &[Name]) -> BTreeSet<(Id, usize)> {
+        let mut held = BTreeSet::new();
+        for step in self.states.windows(2).filter(|step| root < step[1].items.len()) {
+            for id in namesakes(step, root, names) {
+                held.extend((0..step[1].items[id].versions.len()).map(|index| (id, index)));
+            }
+        }
+        held
     }
 
     /// The lower bound: the user has held one grant since `time`, or was put on a list below it, and the item has stayed
@@ -108,7 +110,7 @@ impl History {
         then.ancestry(id).any(|above| {
             since.iter().any(|state| sees_everything(state, user, above))
                 || then.reaches(user, above, id)
-                    && since.iter().all(|state| state.can(user, Role::Reader, above))
+                    && since.iter().all(|state| keeps_history(state, user, above))
         })
     }
 
@@ -121,8 +123,30 @@ impl History {
     }
 }
 
+/// The items that a path leads to if each of its names may be looked up in any of these states.
+pub(super) fn namesakes(states: &[State], root: Id, names: &[Name]) -> Vec<Id> {
+    let mut found = vec![root];
+    for name in names {
+        for folder in std::mem::take(&mut found) {
+            for state in states {
+                if let Some(id) = state.child(folder, name)
+                    && !found.contains(&id)
+                {
+                    found.push(id);
+                }
+            }
+        }
+    }
+    found
+}
+
+/// A revocation that a group's admin undoes is no interruption.
+fn keeps_history(state: &State, user: Name, id: Id) -> bool {
+    let mut revoked = state.lists(id).into_iter().flat_map(|(_, list)| list.revoked.keys());
+    state.can(user, Role::Reader, id) || revoked.any(|who| state.membership(user, who).is_some())
+}
+
 /// A group's admins count as owners, except in restricted folders.
 fn sees_everything(state: &State, user: Name, id: Id) -> bool {
-    state.path(id)[0] == user
-        || state.owns(user, id) && state.lists(id).iter().all(|(_, list)| !list.restricted)
+    state.path(id)[0] == user || state.owns(user, id) && !state.is_restricted(id)
 }

@@ -52,6 +52,8 @@ pub(super) struct Version {
 #[derive(Clone, Default)]
 pub(super) struct List {
     pub(super) members: BTreeMap<Name, Role>,
+    /// The members whom a group's admin has revoked, and may reinstate.
+    pub(super) revoked: BTreeMap<Name, Role>,
     pub(super) restricted: bool,
     pub(super) public: bool,
     /// The path at the last change of the list, which guests use (S58).
@@ -147,7 +149,10 @@ impl State {
     }
 
     pub(super) fn child(&self, folder: Id, name: Name) -> Option<Id> {
-        self.children(folder).find(|id| self.items[*id].name == name)
+        self.items.iter().position(|item| {
+            matches!(item, Item { parent: Some(parent), removed: None, .. } if *parent == folder)
+                && item.name == name
+        })
     }
 
     pub(super) fn descend(&self, from: Id, names: &[Name]) -> Option<Id> {
@@ -172,6 +177,10 @@ impl State {
             lists.truncate(last + 1);
         }
         lists
+    }
+
+    pub(super) fn is_restricted(&self, id: Id) -> bool {
+        self.lists(id).iter().any(|(_, list)| list.restricted)
     }
 
     /// The user's role in a group. Users count as their own admins.

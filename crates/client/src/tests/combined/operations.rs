@@ -18,6 +18,9 @@ pub(super) const TEMPLATES: &[(usize, &str)] = &[
     (2, "unrestrict ITEM"),
     (3, "add GROUP USER MEMBERSHIP"),
     (3, "remove GROUP USER"),
+    (2, "leave GROUP"),
+    (4, "rotate ITEM"),
+    (1, "rotate FOLDER"),
     (4, "sync NEW FILES"),
     (2, "pull FOLDER"),
     (2, "publish ITEM"),
@@ -49,6 +52,7 @@ pub(super) enum Operation {
     CreateGroup(Name),
     /// Sets a user's role in a group, or removes the user.
     Membership(Name, Name, Option<Role>),
+    RotateKeys(Path),
     /// `sync --delete` from a local folder with these files.
     Sync(Path, Vec<Path>),
     /// `sync --delete` to a local folder, which is then compared with the model.
@@ -110,6 +114,8 @@ impl Step {
                 Operation::Membership(name(group), name(who), Some(role(it)))
             }
             ["remove", group, who] => Operation::Membership(name(group), name(who), None),
+            ["leave", group] => Operation::Membership(name(group), name(words[1]), None),
+            ["rotate", at] => Operation::RotateKeys(path(at)),
             ["sync", at, files] => Operation::Sync(path(at), files.split(',').map(path).collect()),
             ["pull", at] => Operation::Pull(path(at)),
             ["publish", at] => Operation::Publish(path(at)),

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use coffer_model::object::Role;
 
-use super::history::History;
+use super::history::{History, namesakes};
 use super::model::{GROUPS, Id, List, Name, PUBLIC, Path, Place, State};
 use super::operations::{ListChange, Operation, Step};
 
@@ -58,9 +58,13 @@ impl Change<'_> {
             Operation::Move(from, to) if from == to => return Some(Expect::Either),
             Operation::Move(from, to) => self.rename(from, to)?,
             Operation::Remove(path) => self.state.remove(self.removable(path)?),
-            Operation::List(path, change) => self.change_list(path, *change)?,
+            Operation::List(path, change) => return self.change_list(path, *change),
             Operation::CreateGroup(group) => self.state.create_home(group, user),
             Operation::Membership(group, who, role) => self.change_group(group, who, *role)?,
+            Operation::RotateKeys(path) => {
+                let id = self.open(path, Role::Writer)?;
+                require(now.list(id).is_none() || now.can(user, Role::Admin, id))?;
+            }
             Operation::Sync(path, files) => return self.sync(path, files, step),
             Operation::Pull(path) => {
                 if matches!(now.resolve(user, path), Place::Way(_)) {
@@ -162,10 +166,13 @@ impl Change<'_> {
         Some(())
     }
 
-    fn change_list(&mut self, path: &[Name], change: ListChange) -> Option<()> {
+    fn change_list(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
         require(path.len() > 1)?;
-        let (id, owner) = (self.open(path, Role::Admin)?, path[0]);
-        let first = || List { members: [(owner, Role::Admin)].into(), ..List::default() };
+        let (now, owner) = (self.history.now(), path[0]);
+        let Some(id) = self.open(path, Role::Admin) else { return self.overrule(path, change) };
+        let excludes_group = GROUPS.contains(&owner) && now.is_restricted(id);
+        let admin = if excludes_group { self.user } else { owner };
+        let first = || List { members: [(admin, Role::Admin)].into(), ..List::default() };
         let mut list = self.state.list(id).cloned().unwrap_or_else(first);
         match change {
             ListChange::Share(who, role) => {
@@ -174,7 +181,7 @@ impl Change<'_> {
             }
             ListChange::Unshare(who) => {
                 list.members.remove(who)?;
-                require(who != owner || GROUPS.contains(&owner) && list.restricted)?;
+                require(who != owner || excludes_group)?;
             }
             ListChange::Restrict(true) => {
                 if !list.restricted && GROUPS.contains(&owner) {
@@ -185,18 +192,53 @@ impl Change<'_> {
             }
             ListChange::Restrict(false) => {
                 if std::mem::take(&mut list.restricted) {
+                    // The key is encrypted to the enclosing share, which the user must be able to see.
+                    let (enclosing, _) = now.lists(now.items[id].parent?)[0];
+                    let is_private = now.home(owner) == Some(enclosing) && !GROUPS.contains(&owner);
+                    require(is_private || now.can(self.user, Role::Reader, enclosing))?;
                     self.state.items[id].arrived = self.state.time;
                 }
             }
         }
         require(list.members.values().any(|role| *role == Role::Admin))?;
+        list.revoked.clear();
         self.state.items[id].list = Some(List { path: path.to_vec(), ..list });
-        Some(())
+        Some(Expect::Success)
+    }
+
+    /// A group's admin can revoke access to a restricted folder in its home, and undo that until the key is rotated (S64).
+    fn overrule(&mut self, path: &[Name], change: ListChange) -> Option<Expect> {
+        let now = self.history.now();
+        let id = now.resolve(self.user, path).item()?;
+        require(now.owns(self.user, id) && now.list(id).is_some())?;
+        match change {
+            ListChange::Unshare(who) => {
+                let mut expect = None;
+                for id in now.subtree(id) {
+                    if let Some(list) = &mut self.state.items[id].list
+                        && let Some(role) = list.members.remove(who)
+                    {
+                        list.revoked.insert(who, role);
+                        expect = Some(Expect::Success);
+                    }
+                }
+                expect
+            }
+            ListChange::Share(who, _) => {
+                let list = self.state.items[id].list.as_mut()?;
+                let role = list.revoked.remove(who)?;
+                let was_alone =
+                    list.restricted && list.members.is_empty() && list.revoked.is_empty();
+                list.members.insert(who, role);
+                Some(if was_alone { Expect::Success } else { Expect::Either })
+            }
+            ListChange::Restrict(_) => None,
+        }
     }
 
     fn change_group(&mut self, group: Name, who: Name, role: Option<Role>) -> Option<()> {
         let home = self.state.home(group)?;
-        require(self.state.owns(self.user, home))?;
+        require(self.state.owns(self.user, home) || (who, role) == (self.user, None))?;
         let members = &mut self.state.items[home].list.as_mut()?.members;
         match role {
             Some(role) => _ = members.insert(who, role),
@@ -255,7 +297,7 @@ impl Change<'_> {
         let (public, name) = self.slot(&target)?;
         let (members, path) = ([(user, Role::Admin)].into(), vec![user, PUBLIC]);
         self.state.items[public].list =
-            Some(List { members, restricted: true, public: true, path });
+            Some(List { members, restricted: true, public: true, path, ..List::default() });
         self.copy(source, public, name);
         Some(Expect::Success)
     }
@@ -280,7 +322,8 @@ impl Change<'_> {
         require(matches!(self.state.resolve(user, path), Place::Missing(..)))?;
         let (base, root) = history.now().start(user, path)?;
         let names = &path[base.len()..];
-        let (holders, namesakes) = (history.holders(root, names), history.namesakes(root, names));
+        let (holders, namesakes) =
+            (history.holders(root, names), namesakes(&history.states, root, names));
         if holders.len() != namesakes.len() {
             return Some(Expect::Unspecified);
         }

@@ -18,7 +18,7 @@ pub(super) struct Failure {
     /// The kind of failure, which shrinking preserves.
     pub(super) symptom: String,
     detail: String,
-    label: usize,
+    pub(super) label: usize,
 }
 
 impl Failure {
@@ -120,9 +120,8 @@ async fn run_step(
     Ok(expect)
 }
 
-/// Drops steps for as long as the symptom stays. Returns the remaining lines and their failure.
-pub(super) fn shrink(mut script: Vec<Step>, mut failure: Failure) -> (String, Failure) {
-    script.retain(|step| step.label <= failure.label);
+/// Drops steps for as long as the symptom stays. Returns the remaining steps and their failure.
+pub(super) fn shrink(mut script: Vec<Step>, mut failure: Failure) -> (Vec<Step>, Failure) {
     for width in [8, 3, 1, 1] {
         for start in (0..script.len() - 1).step_by(width).rev() {
             let mut shorter = script.clone();
@@ -132,5 +131,5 @@ pub(super) fn shrink(mut script: Vec<Step>, mut failure: Failure) -> (String, Fa
             }
         }
     }
-    (script.into_iter().map(|step| step.line + "\n").collect(), failure)
+    (script, failure)
 }
