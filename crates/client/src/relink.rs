@@ -63,7 +63,8 @@ impl Session {
         mut guards: Vec<PlannedOp>,
     ) -> Result<Linked, ClientError> {
         let Some(displaced) = target.located.current() else {
-            return self.link(source, target, guards).await;
+            let expected = target.located.found.as_ref().map(|found| found.hash);
+            return self.link_restoring(source, target, guards, expected).await;
         };
         let (leaf, removed) = tombstone(&self.connection().cluster, displaced);
         let entry = Change { key: displaced.key, expected: Some(displaced.hash), leaf };
@@ -73,7 +74,7 @@ impl Session {
             Op::Remove { entry, only_empty: false },
             Vec::new(),
         ));
-        let linked = self.link_after(source, target, guards, Some(removed)).await?;
+        let linked = self.link_restoring(source, target, guards, Some(removed)).await?;
         if linked.is_ok() {
             return Ok(linked);
         }
@@ -90,6 +91,29 @@ impl Session {
         Err(ClientError::Refused {
             detail: format!("{} could not be replaced and is in the trash", target.path),
         })
+    }
+
+    /// Servers treat every key inside a removed directory of a share as exposed, so such a source gets a new key. The directory
+    /// may have been removed only just now, by the `guards` or by another part of the same restore.
+    async fn link_restoring(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        guards: Vec<PlannedOp>,
+        expected: Option<LeafHash>,
+    ) -> Result<Linked, ClientError> {
+        match self.link_after(source, target, guards, expected).await? {
+            Err(Rejection::KeysStale) if !source.found.is_exposed => {
+                let exposed = Current {
+                    parent: Arc::clone(&source.parent),
+                    found: Found { is_exposed: true, ..source.found.clone() },
+                    name: source.name.clone(),
+                    live_in: source.live_in.clone(),
+                };
+                Box::pin(self.link_after(&exposed, target, Vec::new(), expected)).await
+            }
+            linked => Ok(linked),
+        }
     }
 
     async fn link_after(
