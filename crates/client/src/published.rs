@@ -26,7 +26,7 @@ use crate::session::Session;
 use crate::sharing::AccessGrant;
 
 /// The name of the directory.
-const PUBLIC: &str = "public";
+pub(crate) const PUBLIC: &str = "public";
 /// The longest description.
 const ABOUT_BYTES_MAX: usize = 1000;
 /// Extended attributes of a publication: its description, and the totals of a directory.

@@ -10,6 +10,7 @@ use coffer_proto::v1 as pb;
 use super::{Place, nothing};
 use crate::error::ClientError;
 use crate::node::Secret;
+use crate::published::PUBLIC;
 use crate::session::Session;
 use crate::shares::MESSAGES;
 use crate::verify::{ShareList, SharedRoot};
@@ -68,8 +69,11 @@ impl Session {
             self.forget_shares();
             roots = along(self.own_shares().await?);
         }
-        if !roots.iter().any(|root| root.path.contains(path)) {
-            roots.extend(along(self.public_shares().await?));
+        let is_published = path.names().first().is_some_and(|name| name.as_str() == PUBLIC);
+        if is_published || !roots.iter().any(|root| root.path.contains(path)) {
+            let mut public = along(self.public_shares().await?);
+            public.retain(|it| roots.iter().all(|root| root.vault.inode() != it.vault.inode()));
+            roots.extend(public);
         }
         roots.sort_by_key(|root| root.path.names().len());
         Ok((roots, failure))
@@ -115,19 +119,23 @@ impl Session {
         inner: &SharedRoot,
     ) -> Result<bool, ClientError> {
         let Secret::Directory(directory) = &outer.secret else { return Ok(true) };
+        let mut is_restricted = false;
         match self
             .walk(Arc::clone(directory), &inner.path, outer.path.names().len(), nothing())
             .await
         {
             Ok((_, Some(found))) if found.is_live() => return Ok(false),
-            // A restricted folder is in between, or the user had no access to the outer share at that time.
-            Err(ClientError::Invalid { .. } | ClientError::Denied { .. }) => return Ok(true),
+            // The user could not follow the outer share at that time.
+            Err(ClientError::Invalid { .. } | ClientError::Denied { .. }) if self.at() > 0 => {
+                return Ok(true);
+            }
             Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {}
+            Err(ClientError::Denied { .. }) => is_restricted = true,
             Err(error) => return Err(error),
         }
         match self.trace(inner.vault.inode()).await {
             Ok(traced) => Ok(!traced.inodes.contains(&outer.vault.inode())),
-            Err(ClientError::OtherRelease) => Ok(!outer.vault.is_group_home()),
+            Err(ClientError::OtherRelease) => Ok(is_restricted || !outer.vault.is_group_home()),
             Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => Ok(false),
             Err(error) => Err(error),
         }

@@ -254,7 +254,10 @@ impl Session {
                 Ok(Place::Top | Place::Way(_)) | Err(ClientError::Denied { .. }) => {
                     return Ok(None);
                 }
-                Ok(_) => at = above,
+                // A stored path may lead through names that are gone.
+                Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {
+                    at = above
+                }
                 Err(error) => return Err(error),
             }
         }
