@@ -52,7 +52,7 @@ impl<'a> Checks<'a> {
                         names,
                     )?;
                 }
-                _ if live.contains(path) && path.len() > 1 => {
+                _ if live.contains(path) && self.is_boundary(path) => {
                     judge(
                         "stat",
                         show(path),
@@ -90,6 +90,11 @@ impl<'a> Checks<'a> {
                 let next = self.now.time.min(then.time + 1);
                 let may =
                     [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
+                // A file that is shared by itself shows nothing but its versions.
+                let version = then.items[id].versions.len().checked_sub(1).filter(|_| id == root);
+                let may = may
+                    || version
+                        .is_some_and(|index| self.history.may_see_version(self.user, id, index));
                 if self.read(&session, then, &path, id, between(must, may)).await? {
                     open.extend(then.children(id).map(|id| (join(&path, then.items[id].name), id)));
                 }
@@ -118,6 +123,16 @@ impl<'a> Checks<'a> {
             }
         }
         Ok(())
+    }
+
+    /// Whether a hidden path is worth probing: it is a share, or is directly below a home or something visible.
+    fn is_boundary(&self, path: &[Name]) -> bool {
+        let now = self.now;
+        let item = now.home(path[0]).and_then(|home| now.descend(home, &path[1..]));
+        path.len() > 1
+            && (path.len() == 2
+                || item.is_none_or(|id| now.list(id).is_some())
+                || now.resolve(self.user, &path[..path.len() - 1]) != Place::Blocked)
     }
 
     /// Reads a file or lists a folder. Returns whether it opened.
@@ -296,9 +311,15 @@ impl<'a> Checks<'a> {
                 .parent
                 .is_some_and(|parent| now.reaches(user, now.home(path[0]).unwrap(), parent))
             {
-                let guests = members(list).filter(|(who, _)| ![user, path[0]].contains(who));
+                // FIXME: servers index lists by member, so one that names neither the group nor an admin of it is found only by `access --user`.
+                let is_indexed = members(list).any(|(who, _)| who == path[0] || now.owns(who, id));
+                let guests =
+                    members(list).filter(|(who, _)| is_indexed && ![user, path[0]].contains(who));
                 by_me.extend(guests.map(|(who, role)| (show(&path), who, role)));
-                let grants = now.grants(other, id).into_iter();
+                let grants = now
+                    .grants(other, id)
+                    .into_iter()
+                    .filter(|it| is_indexed || it.principal == other);
                 let listed = grants.filter(|it| {
                     it.list == id && (it.principal != path[0] || now.is_restricted(id))
                 });

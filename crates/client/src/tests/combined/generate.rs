@@ -31,10 +31,14 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
         let template = generator.random.pick(templates.iter()).unwrap();
         generator.add(None, template);
     }
-    generator.add(Some("ann"), "past MOMENT");
-    generator.add(None, "past MOMENT");
+    // Checks cost more than changes, so each script ends with those of two users.
+    let now = generator.history.now();
+    let guests = USERS[1..].iter().flat_map(|user| [*user].repeat(now.roots(user).len()));
+    for user in [Some("ann"), generator.random.pick(guests)] {
+        generator.add(user, "past MOMENT");
+        generator.add(user, "check");
+    }
     let Generator { mut script, last, .. } = generator;
-    check_all_users(&mut script);
     script.extend(last.map(|text| next_step(&script, &text)));
     script
 }
@@ -88,7 +92,10 @@ impl Generator {
             let step = next_step(&self.script, &text);
             let state = match predict(&self.history, &step) {
                 (Expect::Unspecified, _) => {
-                    self.last = Some(text);
+                    // A rollback has the most ways to fail halfway.
+                    if self.last.is_none() || step.verb() == "rollback" {
+                        self.last = Some(text);
+                    }
                     continue;
                 }
                 (Expect::Rejection | Expect::Either, _) if !may_fail => continue,

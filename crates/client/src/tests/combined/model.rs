@@ -54,6 +54,8 @@ pub(super) struct List {
     pub(super) members: BTreeMap<Name, Role>,
     /// The members whom a group's admin has revoked, and may reinstate.
     pub(super) revoked: BTreeMap<Name, Role>,
+    /// Of a group: whether a member has left since an admin last changed it, so that its key may need rotation.
+    pub(super) has_leaver: bool,
     pub(super) restricted: bool,
     pub(super) public: bool,
     /// The path at the last change of the list, which guests use (S58).

@@ -13,7 +13,7 @@ pub(super) enum Expect {
     Success,
     /// The step fails and changes nothing.
     Rejection,
-    /// Success or rejection: the step needs a past that the user may be denied.
+    /// Success or rejection: it depends on keys, or on a past that the user may be denied.
     Either,
     /// The step takes effect, and reports items that it left out.
     Partial,
@@ -174,9 +174,14 @@ impl Change<'_> {
         let admin = if excludes_group { self.user } else { owner };
         let first = || List { members: [(admin, Role::Admin)].into(), ..List::default() };
         let mut list = self.state.list(id).cloned().unwrap_or_else(first);
+        let mut expect = Expect::Success;
         match change {
             ListChange::Share(who, role) => {
-                self.state.home(who)?;
+                // Only a member can rotate the group's key.
+                if now.list(now.home(who)?)?.has_leaver && now.membership(self.user, who).is_none()
+                {
+                    expect = Expect::Either;
+                }
                 require(list.members.insert(who, role).is_none() || who != owner)?;
             }
             ListChange::Unshare(who) => {
@@ -203,7 +208,7 @@ impl Change<'_> {
         require(list.members.values().any(|role| *role == Role::Admin))?;
         list.revoked.clear();
         self.state.items[id].list = Some(List { path: path.to_vec(), ..list });
-        Some(Expect::Success)
+        Some(expect)
     }
 
     /// A group's admin can revoke access to a restricted folder in its home, and undo that until the key is rotated (S64).
@@ -238,8 +243,10 @@ impl Change<'_> {
 
     fn change_group(&mut self, group: Name, who: Name, role: Option<Role>) -> Option<()> {
         let home = self.state.home(group)?;
-        require(self.state.owns(self.user, home) || (who, role) == (self.user, None))?;
-        let members = &mut self.state.items[home].list.as_mut()?.members;
+        let leaves = (who, role) == (self.user, None);
+        require(self.state.owns(self.user, home) || leaves)?;
+        let List { members, has_leaver, .. } = self.state.items[home].list.as_mut()?;
+        *has_leaver = leaves;
         match role {
             Some(role) => _ = members.insert(who, role),
             None => _ = members.remove(who)?,
