@@ -317,6 +317,11 @@ impl Session {
                 what: format!("only an admin of {path} can rotate its key"),
             });
         }
+        if !list.members.iter().any(Member::is_permanent_admin) {
+            return Err(ClientError::Denied {
+                what: format!("the last admin of {path} was revoked; add one to its list first"),
+            });
+        }
         self.store_list(&list, StoredPath::Kept(&record.leaf), true).await
     }
 
