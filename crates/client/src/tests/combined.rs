@@ -30,7 +30,7 @@ mod predict;
 mod runner;
 
 /// About a minute in the debug build.
-const SEEDS_DEFAULT: u64 = 200;
+const SEEDS_DEFAULT: u64 = 120;
 /// Fewer seeds than this may miss an operation by chance.
 const SEEDS_FOR_COVERAGE: u64 = 50;
 

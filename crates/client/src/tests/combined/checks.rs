@@ -86,8 +86,8 @@ impl<'a> Checks<'a> {
             let mut open = vec![(base.to_vec(), root)];
             while let Some((path, id)) = open.pop() {
                 let must = self.history.must_find(self.user, root, id, then);
-                // Access that the next step grants starts at this revision.
-                let next = self.now.time.min(then.time + 1);
+                // The state just before a grant is the state that the grant opens.
+                let next = self.now.time.min(self.time_of(session.at() + 1));
                 let may =
                     [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
                 // A file that is shared by itself shows nothing but its versions.
@@ -198,6 +198,10 @@ impl<'a> Checks<'a> {
                     must.push(row(id, index));
                 }
             }
+        }
+        // A restricted item closes the history of its path.
+        if now.descend(root, names).is_some_and(|id| !now.can(user, Role::Reader, id)) {
+            must.clear();
         }
         let result = self.session.versions(&remote(path)).await;
         let mut listed = judge("versions", show(path), between(!must.is_empty(), true), result)?

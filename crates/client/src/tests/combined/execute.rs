@@ -142,7 +142,8 @@ impl Cluster {
                 )
             }
             Operation::Publish(path) => {
-                session.publish(&remote(path), &PublishOptions::default(), &Silent).await.map(drop)
+                let options = PublishOptions { replace: true, ..PublishOptions::default() };
+                session.publish(&remote(path), &options, &Silent).await.map(drop)
             }
             Operation::Unpublish(name) => session.unpublish(name).await.map(drop),
             Operation::Undelete(path) => session.undelete(&remote(path)).await.map(drop),

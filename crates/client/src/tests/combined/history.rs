@@ -88,7 +88,12 @@ impl History {
             });
             held = grants;
         }
-        !held.is_empty()
+        // A share in the trash opens only through a live one around it.
+        let now = self.now();
+        let is_way_in = |above| {
+            now.is_live(above) && now.can(user, Role::Reader, above) && now.reaches(user, above, id)
+        };
+        !held.is_empty() && now.ancestry(id).any(is_way_in)
     }
 
     /// [`Self::must_see`] for an item and the folders that led to it from `root`.

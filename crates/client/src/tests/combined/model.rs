@@ -62,6 +62,12 @@ pub(super) struct List {
     pub(super) path: Path,
 }
 
+impl List {
+    pub(super) fn has_admin(&self) -> bool {
+        self.members.values().any(|role| *role == Role::Admin)
+    }
+}
+
 /// One reason why a user has access.
 #[derive(Clone, Copy)]
 pub(super) struct Grant {

@@ -1,10 +1,10 @@
 //! What each operation does to the model, and when it must be rejected.
 
-use std::rc::Rc;
+mod restore;
 
 use coffer_model::object::Role;
 
-use super::history::{History, namesakes};
+use super::history::History;
 use super::model::{GROUPS, Id, List, Name, PUBLIC, Path, Place, State};
 use super::operations::{ListChange, Operation, Step};
 
@@ -63,7 +63,10 @@ impl Change<'_> {
             Operation::Membership(group, who, role) => self.change_group(group, who, *role)?,
             Operation::RotateKeys(path) => {
                 let id = self.open(path, Role::Writer)?;
-                require(now.list(id).is_none() || now.can(user, Role::Admin, id))?;
+                require(
+                    now.list(id)
+                        .is_none_or(|list| list.has_admin() && now.can(user, Role::Admin, id)),
+                )?;
             }
             Operation::Sync(path, files) => return self.sync(path, files, step),
             Operation::Pull(path) => {
@@ -73,7 +76,7 @@ impl Change<'_> {
                 let id = self.open(path, Role::Reader).filter(|id| now.is_folder(*id))?;
                 require(self.can_throughout(Role::Reader, id))?;
             }
-            Operation::Publish(path) => return self.publish(path),
+            Operation::Publish(path) => self.publish(path)?,
             Operation::Unpublish(name) => self.state.remove(self.removable(&[user, PUBLIC, name])?),
             Operation::Undelete(path) => return self.undelete(path),
             Operation::Untrash(path, step, to) => return self.untrash(path, history.at(*step), to),
@@ -205,7 +208,7 @@ impl Change<'_> {
                 }
             }
         }
-        require(list.members.values().any(|role| *role == Role::Admin))?;
+        require(list.has_admin())?;
         list.revoked.clear();
         self.state.items[id].list = Some(List { path: path.to_vec(), ..list });
         Some(expect)
@@ -291,167 +294,34 @@ impl Change<'_> {
         }
     }
 
-    fn publish(&mut self, path: &[Name]) -> Option<Expect> {
-        let (now, user) = (self.history.now(), self.user);
+    fn publish(&mut self, path: &[Name]) -> Option<()> {
+        let user = self.user;
         require(path.len() > 1 && !path.starts_with(&[user, PUBLIC]))?;
-        let source = match now.resolve(user, path) {
-            Place::Blocked | Place::Missing(..) => return None,
-            place => place.item().filter(|id| self.can_throughout(Role::Reader, *id)),
-        };
-        let Some(source) = source else { return Some(Expect::Unspecified) };
+        let source =
+            self.open(path, Role::Admin).filter(|id| self.can_throughout(Role::Admin, *id))?;
         let target = [user, PUBLIC, path.last()?];
         self.create_parents(&target)?;
         let (public, name) = self.slot(&target)?;
         let (members, path) = ([(user, Role::Admin)].into(), vec![user, PUBLIC]);
         self.state.items[public].list =
             Some(List { members, restricted: true, public: true, path, ..List::default() });
-        self.copy(source, public, name);
-        Some(Expect::Success)
+        let copies = self.copy(source, public, name);
+        self.keep_only(&copies);
+        Some(())
     }
 
-    fn copy(&mut self, source: Id, parent: Id, name: Name) {
+    /// Copies what differs. Returns the items that correspond to those of the source.
+    fn copy(&mut self, source: Id, parent: Id, name: Name) -> Vec<Id> {
         let now = self.history.now();
-        let file = self
-            .state
-            .child(parent, name)
-            .filter(|id| !now.is_folder(*id) && !now.is_folder(source));
-        let copy = file.unwrap_or_else(|| self.state.create(parent, name));
-        if let Some(content) = now.content(source) {
+        let existing =
+            self.state.child(parent, name).filter(|id| now.is_folder(*id) == now.is_folder(source));
+        let copy = existing.unwrap_or_else(|| self.state.create(parent, name));
+        if let Some(content) = now.content(source)
+            && self.state.content(copy) != Some(content)
+        {
             self.state.write(copy, content.to_vec().into());
         }
-        for child in now.children(source) {
-            self.copy(child, copy, now.items[child].name);
-        }
-    }
-
-    fn undelete(&mut self, path: &[Name]) -> Option<Expect> {
-        let (history, user) = (self.history, self.user);
-        require(matches!(self.state.resolve(user, path), Place::Missing(..)))?;
-        let (base, root) = history.now().start(user, path)?;
-        let names = &path[base.len()..];
-        let (holders, namesakes) =
-            (history.holders(root, names), namesakes(&history.states, root, names));
-        if holders.len() != namesakes.len() {
-            return Some(Expect::Unspecified);
-        }
-        let &(id, then) = holders.first()?;
-        let is_visible = history.must_find(user, root, id, then);
-        if !is_visible && holders.len() > 1 {
-            return Some(Expect::Unspecified);
-        }
-        self.restore(id, then, path, is_visible)
-    }
-
-    fn untrash(&mut self, path: &[Name], removal: &State, to: &[Name]) -> Option<Expect> {
-        let (history, now) = (self.history, self.history.now());
-        let root = now.start(self.user, path)?;
-        let mut rows = now.ids().filter(|id| {
-            now.items[*id].removed == Some(removal.time)
-                && now.is_within(*id, root.1)
-                && now.path_from(root, *id) == path
-        });
-        let id = rows.next()?;
-        if rows.next().is_some() || path[0] != to[0] {
-            return Some(Expect::Unspecified);
-        }
-        self.restore(id, now, to, history.must_list_in_trash(self.user, root.1, id))
-    }
-
-    /// Restores an item with the content it had `then` (S15 to S17).
-    fn restore(&mut self, id: Id, then: &State, to: &[Name], is_visible: bool) -> Option<Expect> {
-        let now = self.history.now();
-        self.create_parents(to)?;
-        let has_new_parents = self.state.items.len() > now.items.len();
-        let version = then.items[id].versions.len().saturating_sub(1);
-        let allowed = self
-            .put_back(id, then, to)
-            .filter(|_| self.history.may_see_version(self.user, id, version));
-        match allowed {
-            Some(expect) if is_visible => Some(expect),
-            // A failed restore may leave the new parents behind.
-            _ if has_new_parents => Some(Expect::Unspecified),
-            Some(_) => Some(Expect::Either),
-            None => None,
-        }
-    }
-
-    fn put_back(&mut self, id: Id, then: &State, to: &[Name]) -> Option<Expect> {
-        let (now, user) = (self.history.now(), self.user);
-        let is_current = then.items[id].versions.len() == now.items[id].versions.len();
-        if now.resolve(user, to).item() == Some(id) {
-            if is_current {
-                return Some(Expect::Either);
-            }
-        } else if now.is_live(id) {
-            // A file that lives elsewhere is copied.
-            self.put(to, then.content(id)?)?;
-            return Some(Expect::Success);
-        } else {
-            let (parent, name) = self.slot(to)?;
-            require(now.can(user, Role::Writer, now.items[id].parent?))?;
-            require(now.items[id].removed.is_some() || !self.is_pinned(id))?;
-            self.state.link(id, parent, name);
-        }
-        if !is_current {
-            require(self.state.can(user, Role::Writer, id))?;
-            self.state.write(id, Rc::clone(then.content(id)?));
-        }
-        Some(Expect::Success)
-    }
-
-    /// `restore --at` (S53).
-    fn roll_back(&mut self, path: &[Name], then: &State) -> Option<Expect> {
-        let (history, now, user) = (self.history, self.history.now(), self.user);
-        let (base, root) = now.start(user, path)?;
-        if !then.is_live(root) || !self.is_plain(path) {
-            return Some(Expect::Unspecified);
-        }
-        let Some(folder) = then.descend(root, &path[base.len()..]) else {
-            return (path[0] != user).then_some(Expect::Unspecified);
-        };
-        require(then.is_folder(folder) && history.may_see(user, folder, then.time))?;
-        let current = now.resolve(user, path).item();
-        let wanted = then.subtree(folder);
-        let touched: Vec<Id> =
-            wanted.iter().chain(&current).flat_map(|id| now.subtree(*id)).collect();
-        if touched.iter().all(|id| !now.can(user, Role::Writer, *id)) && current == Some(folder) {
-            return Some(Expect::Either);
-        }
-        let is_free = |id: &Id| {
-            let stays = *id == folder && current == Some(folder);
-            now.can(user, Role::Writer, *id)
-                && (stays
-                    || !self.is_pinned(*id)
-                        && now.can(user, Role::Writer, now.items[*id].parent.unwrap()))
-        };
-        if !touched.iter().all(is_free)
-            || !wanted.iter().all(|id| history.must_find(user, root, *id, then))
-        {
-            return Some(Expect::Unspecified);
-        }
-        let has_moved_out =
-            |id| now.is_live(id) && !current.is_some_and(|current| now.is_within(id, current));
-        if current != Some(folder) {
-            let (parent, name) = self.slot(path)?;
-            require(!has_moved_out(folder))?;
-            self.state.link(folder, parent, name);
-        }
-        let (mut kept, mut expect) = (vec![folder], Expect::Success);
-        for &id in &wanted[1..] {
-            let (parent, name) = (then.items[id].parent?, then.items[id].name);
-            if !kept.contains(&parent) || has_moved_out(id) {
-                expect = Expect::Partial;
-                continue;
-            }
-            kept.push(id);
-            self.state.link(id, parent, name);
-            if let Some(content) = then.content(id)
-                && !Rc::ptr_eq(content, now.content(id)?)
-            {
-                self.state.write(id, Rc::clone(content));
-            }
-        }
-        self.keep_only(&kept);
-        Some(expect)
+        let below = now.children(source).flat_map(|id| self.copy(id, copy, now.items[id].name));
+        below.chain([copy]).collect()
     }
 }

@@ -46,6 +46,7 @@ pub(super) fn is_rejection(error: &ClientError) -> bool {
             | ClientError::NotADirectory { .. }
             | ClientError::NotAFile { .. }
             | ClientError::Invalid { .. }
+            | ClientError::InvalidArgument { .. }
             | ClientError::CrossHome { .. }
             | ClientError::IntoItself { .. }
     )
