@@ -384,7 +384,7 @@ impl Command {
             Self::Found(args) => machines::run(&console.global, &args).await,
             Self::Dev(args) => dev::run(args).await,
             Self::Try(args) => pods::try_out(console.global, args).await,
-            Self::ClusterSecrets(args) => pods::cluster_secrets(args).await,
+            Self::ClusterSecrets(args) => pods::cluster_secrets(&console.global, args).await,
             Self::Authority(args) => roles::authority(args).await,
             Self::Metadata(args) => roles::run(Role::Metadata, args).await,
             Self::Storage(args) => roles::run(Role::Storage, args).await,

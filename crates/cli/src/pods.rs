@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use coffer_authority::ADMINISTRATOR;
 use coffer_client::contact::{Authority, Endpoint, StateDir};
-use coffer_client::{AccountOptions, ClientError, Engine, PutOptions, Session};
+use coffer_client::{AccountOptions, Administration, ClientError, Engine, PutOptions, Session};
 use coffer_join::token::JoinToken;
 use coffer_model::name::{RemotePath, UserName};
-use coffer_operator::{Ensured, Release, prepare};
+use coffer_operator::{Ensured, Registration, Release, prepare};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::identity::ProcessIdentity;
 use coffer_service::one_box::OneBoxCa;
@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::admin::{Operator, invite};
+use crate::admin::{Operator, endpoint, invite};
 use crate::args::Global;
 use crate::output;
 
@@ -30,6 +30,8 @@ const TEST_USER: &str = "coffer-try";
 const TEST_BYTES: usize = (5 << 20) + 321;
 /// A cluster that was founded a moment ago may still be getting ready.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// A cluster that is down must not hold up the upgrade that repairs it.
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 const INVITE_MS: u64 = 600_000;
 
 /// `coffer cluster-secrets`
@@ -63,7 +65,7 @@ fn release_of(text: &str) -> Result<Release, serde_json::Error> {
 }
 
 /// Makes the secrets a new cluster begins with, where there are none.
-pub(crate) async fn cluster_secrets(args: ClusterSecretsArgs) -> Result<()> {
+pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -> Result<()> {
     if let (Some(from), Some(to)) = (&args.copy_of, &args.dir) {
         return copy_some(from, to, &args.only);
     }
@@ -86,7 +88,9 @@ pub(crate) async fn cluster_secrets(args: ClusterSecretsArgs) -> Result<()> {
         (Some(name), _) => {
             let waits =
                 |why: &_| output::remark(&format!("waits, because otherwise this is {why}"));
-            let ensured = prepare(&name, contents, args.release.as_ref(), waits).await?;
+            let registration = registration(global).await;
+            let ensured =
+                prepare(&name, contents, args.release.as_ref(), registration, waits).await?;
             (format!("the secret {name}"), ensured)
         }
         (None, Some(dir)) => (dir.display().to_string(), ensure_folder(&dir, &contents)?),
@@ -98,6 +102,29 @@ pub(crate) async fn cluster_secrets(args: ClusterSecretsArgs) -> Result<()> {
     };
     output::line(&format!("{place} {told}"));
     Ok(())
+}
+
+/// Reads the registration setting from the signed descriptor of the running cluster.
+async fn registration(global: &Global) -> Registration {
+    // Before the first install there is no CA certificate, and no cluster.
+    if !global.ca.as_deref().is_some_and(Path::exists) {
+        return Registration::Unknown;
+    }
+    let connected = async {
+        let (endpoint, state) = (endpoint(global, None)?, StateDir::nowhere());
+        let connecting = Administration::connect(&endpoint, &state);
+        anyhow::Ok(tokio::time::timeout(REGISTRATION_TIMEOUT, connecting).await??)
+    };
+    match connected.await {
+        Ok(cluster) if cluster.descriptor().open_registration => Registration::Open,
+        Ok(_) => Registration::Closed,
+        Err(error) => {
+            output::remark(&format!(
+                "cannot read the cluster's registration setting, using the recorded values: {error:#}"
+            ));
+            Registration::Unknown
+        }
+    }
 }
 
 /// Makes the folder, if it is not there; it is there with everything in it or not at all.

@@ -1,9 +1,11 @@
 //! What a release has in its namespace already.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::apps::v1::StatefulSet;
-use k8s_openapi::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod};
+use k8s_openapi::api::core::v1::{
+    ConfigMap, PersistentVolumeClaim, PersistentVolumeClaimSpec, Pod,
+};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kube::api::{Api, ListParams};
 use kube::{Client, Resource, ResourceExt as _};
@@ -14,6 +16,8 @@ use crate::release::{Release, Role, Volume};
 
 /// Where the chart writes down the values that are used when a cluster is founded, on the authority's StatefulSet.
 const FOUNDING: &str = "coffer/founding";
+/// Where it records `upgrade.confirmed`.
+const CONFIRMED: &str = "coffer/confirmed";
 const COMPONENT: &str = "app.kubernetes.io/component";
 
 /// What is there of a release, or of an earlier one of its name.
@@ -22,6 +26,14 @@ pub(crate) struct Found {
     pub(crate) claims: Vec<Claim>,
     pub(crate) pods: Vec<PodFound>,
     pub(crate) sets: Vec<SetFound>,
+    pub(crate) recorded: Recorded,
+}
+
+/// The values of the last release that was applied.
+#[derive(Debug, Default)]
+pub(crate) struct Recorded {
+    pub(crate) founding: BTreeMap<String, String>,
+    pub(crate) confirmed: BTreeSet<String>,
 }
 
 /// The volume of a pod.
@@ -54,8 +66,6 @@ pub(crate) struct PodFound {
 pub(crate) struct SetFound {
     pub(crate) name: String,
     pub(crate) volume: Volume,
-    /// Values with which the cluster was founded; only the authority's set has them.
-    pub(crate) founding: BTreeMap<String, String>,
 }
 
 impl Found {
@@ -63,11 +73,51 @@ impl Found {
         let claims = list::<PersistentVolumeClaim>(client, release, "volume claims").await?;
         let pods = list::<Pod>(client, release, "pods").await?;
         let sets = list::<StatefulSet>(client, release, "StatefulSets").await?;
-        Ok(Self {
+        let authority = sets.iter().find(|set| role_of(&set.metadata) == Some(Role::Authority));
+        let mut found = Self {
+            recorded: authority.map(|set| Recorded::of(set.annotations())).unwrap_or_default(),
             claims: claims.into_iter().filter_map(Claim::of).collect(),
             pods: pods.into_iter().filter_map(PodFound::of).collect(),
             sets: sets.into_iter().map(SetFound::of).collect(),
-        })
+        };
+        if found.recorded.founding.is_empty() && found.has_data() {
+            found.recorded = Recorded::kept(client, release).await?;
+        }
+        Ok(found)
+    }
+
+    fn has_data(&self) -> bool {
+        self.claims.iter().any(|claim| claim.state == ClaimState::Kept)
+    }
+
+    /// Whether only the volumes of a cluster are left.
+    pub(crate) fn is_reinstall(&self) -> bool {
+        self.has_data() && self.sets.is_empty() && !self.pods.iter().any(|pod| pod.is_ready)
+    }
+}
+
+impl Recorded {
+    fn of(annotations: &BTreeMap<String, String>) -> Self {
+        let text = |key: &str| annotations.get(key).map_or("", String::as_str);
+        Self {
+            founding: serde_json::from_str(text(FOUNDING)).unwrap_or_default(),
+            confirmed: serde_json::from_str(text(CONFIRMED)).unwrap_or_default(),
+        }
+    }
+
+    /// Reads the copy that outlives the StatefulSet (`templates/founding.yaml`).
+    async fn kept(client: &Client, release: &Release) -> Result<Self, PrepareError> {
+        let Some(set) = release.sets.iter().find(|set| set.role == Role::Authority) else {
+            return Ok(Self::default());
+        };
+        let copy = Api::<ConfigMap>::default_namespaced(client.clone())
+            .get_opt(&format!("{}-founding", set.name))
+            .await
+            .map_err(|source| PrepareError::List {
+                what: "recorded values",
+                source: Box::new(source),
+            })?;
+        Ok(copy.map(|copy| Self::of(copy.annotations())).unwrap_or_default())
     }
 }
 
@@ -139,15 +189,10 @@ impl PodFound {
 
 impl SetFound {
     fn of(set: StatefulSet) -> Self {
-        let founding = set
-            .annotations()
-            .get(FOUNDING)
-            .and_then(|text| serde_json::from_str(text).ok())
-            .unwrap_or_default();
         let name = set.name_any();
         let claims = set.spec.and_then(|spec| spec.volume_claim_templates);
         let claim = claims.into_iter().flatten().next().and_then(|claim| claim.spec);
-        Self { name, volume: claim.map(volume).unwrap_or_default(), founding }
+        Self { name, volume: claim.map(volume).unwrap_or_default() }
     }
 }
 

@@ -4,6 +4,7 @@
 //! would take a cluster or its data away, and makes the release's Secret where there is none. [`release`] decides,
 //! from values to values; [`found`] and [`secret`] ask the API.
 
+mod confirmations;
 mod found;
 mod release;
 mod secret;
@@ -15,7 +16,7 @@ use kube::{Client, Config};
 use zeroize::Zeroizing;
 
 use found::Found;
-pub use release::{Fault, FoundingValue, Refusal, Release, Role, Set, Volume};
+pub use release::{Fault, FoundingValue, Refusal, Registration, Release, Role, Set, Volume};
 pub use secret::{Ensured, SecretError};
 
 /// For so long pods may take to be ready before an upgrade is refused because of them: an earlier upgrade may still
@@ -56,13 +57,14 @@ pub async fn prepare(
     secret: &str,
     contents: BTreeMap<String, Zeroizing<Vec<u8>>>,
     release: Option<&Release>,
+    registration: Registration,
     waits: impl FnOnce(&Refusal),
 ) -> Result<Ensured, PrepareError> {
     let config = Config::infer().await.map_err(|error| PrepareError::NoCluster(Box::new(error)))?;
     let client =
         Client::try_from(config).map_err(|error| PrepareError::NoCluster(Box::new(error)))?;
     if let Some(release) = release {
-        check(&client, secret, release, READY_WITHIN, waits).await?;
+        check(&client, secret, release, registration, READY_WITHIN, waits).await?;
     }
     Ok(secret::ensure(&client, secret, contents).await?)
 }
@@ -71,6 +73,7 @@ async fn check(
     client: &Client,
     secret: &str,
     release: &Release,
+    registration: Registration,
     ready_within: Duration,
     waits: impl FnOnce(&Refusal),
 ) -> Result<(), PrepareError> {
@@ -78,7 +81,9 @@ async fn check(
     loop {
         let has_secret = secret::exists(client, secret).await?;
         let found = Found::list(client, release).await?;
-        let Err(refusal) = release.check(secret, has_secret, &found) else { return Ok(()) };
+        let Err(refusal) = release.check(secret, has_secret, &found, registration) else {
+            return Ok(());
+        };
         if !refusal.may_pass() || began.elapsed() >= ready_within {
             return Err(refusal.into());
         }

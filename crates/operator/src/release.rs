@@ -5,7 +5,22 @@ use std::fmt;
 
 use serde::Deserialize;
 
+use crate::confirmations::Confirmations;
 use crate::found::{Claim, ClaimState, Found, PodFound};
+
+/// The value that is compared with the cluster's actual setting.
+const REGISTRATION: &str = "authority.openRegistration";
+
+/// Who can register, according to the running cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Registration {
+    /// Anyone.
+    Open,
+    /// Only users with an invite.
+    Closed,
+    /// No cluster answered.
+    Unknown,
+}
 
 /// What the chart is about to make, as its templates say (`coffer.release`).
 #[derive(Debug, Clone, Deserialize)]
@@ -99,8 +114,8 @@ pub struct Refusal {
     /// Each thing that is wrong.
     pub faults: Vec<Fault>,
     namespace: String,
-    /// What is confirmed already.
-    confirmed: BTreeSet<String>,
+    /// The `upgrade.confirmed` that overrides the faults; empty if none can be overridden.
+    to_confirm: BTreeSet<String>,
 }
 
 /// One thing that is wrong with a release.
@@ -143,6 +158,10 @@ pub enum Fault {
         /// How the same is changed in a cluster that runs.
         instead: String,
     },
+    /// The values close registration, but it is open in the running cluster. This cannot be confirmed.
+    RegistrationOpen,
+    /// The values close registration, and nothing records the setting of the cluster on the existing volumes.
+    RegistrationUnknown,
     /// Pods are down, and the upgrade would stop one more than the cluster can spare.
     PodsDown {
         /// What they are.
@@ -169,10 +188,8 @@ impl fmt::Display for Refusal {
             f.write_str("\n- ")?;
             fault.tell(f, &kubectl)?;
         }
-        let mut confirmed = self.confirmed.clone();
-        confirmed.extend(self.faults.iter().flat_map(Fault::confirmations));
-        if self.faults.iter().any(|fault| !fault.confirmations().is_empty()) {
-            let all: Vec<String> = confirmed.into_iter().collect();
+        if !self.to_confirm.is_empty() {
+            let all: Vec<&str> = self.to_confirm.iter().map(String::as_str).collect();
             write!(
                 f,
                 "\nTo confirm, repeat this with --set 'upgrade.confirmed={{{}}}'",
@@ -238,7 +255,19 @@ impl Fault {
             Self::FoundingValueChanged { name, was, is, instead } => write!(
                 f,
                 "{name} was {was:?} and is to be {is:?}, but it is used when the cluster is founded, not later. \
-                 {instead}. Confirm when that is done, or if there is no cluster yet"
+                 {instead}. Confirm when that is done, or if there is no cluster yet. If the release was \
+                 uninstalled, reinstall it with the previous value first"
+            ),
+            Self::RegistrationOpen => write!(
+                f,
+                "{REGISTRATION} is false, but registration is open in the cluster. Close it with `coffer order \
+                 registration invited --admin coffer-admin`, or set {REGISTRATION}=true"
+            ),
+            Self::RegistrationUnknown => write!(
+                f,
+                "{REGISTRATION} is false, but the cluster on the existing volumes keeps its own setting, which is \
+                 unknown. Confirm, and as soon as the cluster is up run `coffer order registration invited --admin \
+                 coffer-admin`"
             ),
             Self::PodsDown { role, pods } => write!(
                 f,
@@ -255,13 +284,14 @@ impl Fault {
     fn confirmations(&self) -> Vec<String> {
         match self {
             Self::FoundingValueChanged { name, is, .. } => vec![confirmation(name, is)],
+            Self::RegistrationUnknown => vec![confirmation(REGISTRATION, "false")],
             Self::PodsDown { pods, .. } => pods.clone(),
             _ => Vec::new(),
         }
     }
 }
 
-/// What stands for a changed value among what is confirmed: it counts for this change and for no later one.
+/// The subject that confirms a changed value.
 fn confirmation(name: &str, value: &str) -> String {
     format!("{name}={value}")
 }
@@ -273,6 +303,7 @@ impl Release {
         secret: &str,
         has_secret: bool,
         found: &Found,
+        registration: Registration,
     ) -> Result<(), Refusal> {
         let mut faults = Vec::new();
         let kept = || found.claims.iter().filter(|claim| claim.state == ClaimState::Kept);
@@ -282,7 +313,8 @@ impl Release {
         } else {
             faults.extend(self.taken_away(kept()));
             faults.extend(self.changed_volumes(found));
-            faults.extend(self.changed_values(found));
+            faults.extend(self.changed_values(found, registration));
+            faults.extend(self.left_open(found, registration));
             faults.extend(
                 [Role::Metadata, Role::Storage]
                     .map(|role| self.down(role, found))
@@ -293,11 +325,13 @@ impl Release {
         if faults.is_empty() {
             return Ok(());
         }
-        Err(Refusal {
-            faults,
-            namespace: self.namespace.clone(),
-            confirmed: self.confirmed.clone(),
-        })
+        let to_confirm =
+            self.confirmations(found).extended(faults.iter().flat_map(Fault::confirmations));
+        Err(Refusal { faults, namespace: self.namespace.clone(), to_confirm })
+    }
+
+    fn confirmations<'a>(&'a self, found: &'a Found) -> Confirmations<'a> {
+        Confirmations { given: &self.confirmed, used: &found.recorded.confirmed }
     }
 
     /// The set a pod will belong to, and its place there; none if it goes.
@@ -348,12 +382,36 @@ impl Release {
         faults
     }
 
-    fn changed_values(&self, found: &Found) -> Vec<Fault> {
-        let former = found.sets.iter().flat_map(|set| &set.founding);
-        former
+    /// Whether registration may stay open although the values close it.
+    fn left_open(&self, found: &Found, registration: Registration) -> Option<Fault> {
+        self.founding.get(REGISTRATION).filter(|wanted| wanted.value == "false")?;
+        match registration {
+            Registration::Open => Some(Fault::RegistrationOpen),
+            Registration::Closed => None,
+            Registration::Unknown => (found.is_reinstall()
+                && !found.recorded.founding.contains_key(REGISTRATION)
+                && !self.confirmations(found).covers(&confirmation(REGISTRATION, "false")))
+            .then_some(Fault::RegistrationUnknown),
+        }
+    }
+
+    fn changed_values(&self, found: &Found, registration: Registration) -> Vec<Fault> {
+        found
+            .recorded
+            .founding
+            .iter()
             .filter_map(|(name, was)| {
                 let FoundingValue { value, instead } = self.founding.get(name)?;
-                if value == was || self.confirmed.contains(&confirmation(name, value)) {
+                // The cluster already has the new setting, or `left_open` reports it.
+                let is_settled = name == REGISTRATION
+                    && matches!(
+                        (registration, value.as_str()),
+                        (Registration::Open, _) | (Registration::Closed, "false")
+                    );
+                if value == was
+                    || is_settled
+                    || self.confirmations(found).covers(&confirmation(name, value))
+                {
                     return None;
                 }
                 Some(Fault::FoundingValueChanged {
@@ -385,7 +443,7 @@ impl Release {
                 other.is_ready && of.is_replaced && (of.name != set.name || place > ordinal)
             };
             !pod.is_ready
-                && !self.confirmed.contains(&pod.name)
+                && !self.confirmations(found).covers(&pod.name)
                 && stay.iter().any(|other| comes_first(&other))
         });
         let pods: Vec<String> = down.map(|(pod, ..)| pod.name.clone()).collect();

@@ -17,6 +17,10 @@ struct Namespace {
     claims: Vec<Value>,
     pods: Vec<Value>,
     sets: Vec<Value>,
+    /// The ConfigMap that outlives the release.
+    kept: Option<Value>,
+    /// The answer of the running cluster.
+    registration: Option<Registration>,
     secrets: Arc<Mutex<BTreeMap<String, Value>>>,
 }
 
@@ -68,6 +72,22 @@ impl Namespace {
         self.sets.push(json!({ "metadata": metadata, "spec": spec }));
     }
 
+    /// Records a release as the chart does.
+    fn record(&mut self, release: &Release) {
+        self.sets.clear();
+        let founding = json!({ OPEN: release.founding[OPEN].value });
+        self.set("coffer-authority", &json!({ "class": "disks", "size": "10Gi" }), &founding);
+        let metadata = &mut self.sets[0]["metadata"];
+        metadata["annotations"]["coffer/confirmed"] = json!(release.confirmed).to_string().into();
+        self.kept = Some(json!({ "metadata": metadata }));
+    }
+
+    /// The list that the rejection of a release suggests, if any.
+    async fn suggestion(&self, release: &Release) -> Option<String> {
+        let text = self.prepare(release).await.unwrap_err().to_string();
+        Some(text.split_once("upgrade.confirmed={")?.1.trim_end_matches("}'").to_owned())
+    }
+
     fn with_secret(self) -> Self {
         let data: BTreeMap<&str, &str> = [("join-token", "dG9rZW4=")].into();
         let secret = json!({ "metadata": { "name": "coffer-secrets" }, "data": data });
@@ -84,6 +104,9 @@ impl Namespace {
             (Method::GET, "persistentvolumeclaims") => list(self.claims),
             (Method::GET, "pods") => list(self.pods),
             (Method::GET, "statefulsets") => list(self.sets),
+            (Method::GET, "configmaps/coffer-authority-founding") if self.kept.is_some() => {
+                (200, self.kept.unwrap())
+            }
             (Method::GET, secret) => {
                 let name = secret.trim_start_matches("secrets/");
                 let found = self.secrets.lock().unwrap().get(name).cloned();
@@ -111,7 +134,8 @@ impl Namespace {
         let namespace = self.clone();
         let service = tower::service_fn(move |request| namespace.clone().answer(request));
         let client = Client::new(service, "here");
-        check(&client, "coffer-secrets", release, Duration::ZERO, |_| ()).await?;
+        let registration = self.registration.unwrap_or(Registration::Unknown);
+        check(&client, "coffer-secrets", release, registration, Duration::ZERO, |_| ()).await?;
         let contents = [("join-token".to_owned(), Zeroizing::new(b"token".to_vec()))].into();
         Ok(secret::ensure(&client, "coffer-secrets", contents).await?)
     }
@@ -147,6 +171,16 @@ fn release(members: u32, nodes: u32) -> Release {
         "confirmed": [],
     });
     serde_json::from_value(release).unwrap()
+}
+
+const OPEN: &str = "authority.openRegistration";
+const CLOSING: &str = "authority.openRegistration=false";
+
+fn with_registration(open: &str, confirmed: &[&str]) -> Release {
+    let mut release = release(3, 3);
+    release.founding.get_mut(OPEN).unwrap().value = open.to_owned();
+    release.confirmed.extend(pods(confirmed));
+    release
 }
 
 const ALL: [&str; 7] = [
@@ -299,4 +333,59 @@ async fn a_wrong_storage_class_can_be_corrected() {
     namespace.sets.clear();
     namespace.set("coffer-storage", &json!({ "class": "disks", "size": "10240Mi" }), &json!({}));
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
+}
+
+#[tokio::test]
+async fn a_confirmation_applies_to_one_upgrade() {
+    let mut namespace = with_down(&["coffer-metadata-0"]);
+    let mut list = format!("{CLOSING},coffer-metadata-0");
+    for number in 2..5 {
+        let entries: Vec<&str> = list.split(',').collect();
+        let closing = with_registration("false", &entries);
+        assert_eq!(namespace.faults(&closing).await, []);
+        namespace.record(&with_registration("true", &entries));
+        list = namespace.suggestion(&closing).await.unwrap();
+        assert_eq!(list, format!("{CLOSING}@{number},coffer-metadata-0@{number}"));
+    }
+}
+
+#[tokio::test]
+async fn registration_is_compared_with_the_running_cluster() {
+    let mut namespace = with_down(&[]);
+    for recorded in ["true", "false"] {
+        namespace.record(&with_registration(recorded, &[]));
+        namespace.registration = Some(Registration::Open);
+        let confirmed = with_registration("false", &[CLOSING]);
+        assert_eq!(namespace.faults(&confirmed).await, [Fault::RegistrationOpen]);
+        assert_eq!(namespace.suggestion(&confirmed).await, None);
+        assert_eq!(namespace.faults(&with_registration("true", &[])).await, []);
+
+        namespace.registration = Some(Registration::Closed);
+        assert_eq!(namespace.faults(&with_registration("false", &[])).await, []);
+        // Closing registration by command does not block unrelated upgrades.
+        let faults = namespace.faults(&with_registration("true", &[])).await;
+        assert_eq!(faults.is_empty(), recorded == "true");
+    }
+}
+
+#[tokio::test]
+async fn a_reinstall_over_existing_volumes_is_checked() {
+    let mut namespace = with_down(&[]);
+    namespace.pods.clear();
+    let (closed, confirmed) =
+        (with_registration("false", &[]), with_registration("false", &[CLOSING]));
+    // An earlier chart left no record.
+    assert_eq!(namespace.faults(&closed).await, [Fault::RegistrationUnknown]);
+    assert_eq!(namespace.faults(&confirmed).await, []);
+
+    namespace.record(&closed);
+    namespace.sets.clear();
+    assert_eq!(namespace.faults(&closed).await, []);
+
+    namespace.record(&with_registration("true", &[CLOSING]));
+    namespace.sets.clear();
+    assert_eq!(namespace.suggestion(&confirmed).await, Some(format!("{CLOSING}@2")));
+    // Without the volumes it is a new cluster.
+    namespace.claims.clear();
+    assert_eq!(namespace.faults(&closed).await, []);
 }

@@ -78,7 +78,7 @@ authority:
     # How long before its end it is renewed.
     renewBefore: 2920h
   # Whether anybody who reaches the gateway may register. Otherwise an invite is needed. Used when the cluster is founded;
-  # later it is `coffer order registration`.
+  # later it is `coffer order registration`. While registration is open, an upgrade with `false` is rejected.
   openRegistration: false
   # How long the owner of a lost volume must have been silent before a new one takes its place. Empty: never by itself.
   # Used when the cluster is founded; later it is `coffer join policy`.
@@ -358,8 +358,8 @@ gateway:
       memory: 1Gi
 
 upgrade:
-  # What an administrator confirms after a refusal, in its words: pods that may be down during an upgrade, and values of
-  # the founding that are changed in the cluster already.
+  # Confirmations, as printed when an upgrade is rejected: pods that may be down, and bootstrap values that you have
+  # already changed in the cluster. Each entry applies to one upgrade and is ignored afterwards.
   confirmed: []
 
 secrets:

@@ -78,4 +78,5 @@
 {{- $values = set $values $name $known.value -}}
 {{- end -}}
 coffer/founding: {{ $values | toJson | quote }}
+coffer/confirmed: {{ (.Values.upgrade).confirmed | default list | toJson | quote }}
 {{- end -}}

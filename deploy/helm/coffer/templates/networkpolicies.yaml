@@ -3,7 +3,7 @@
 {{- $ports := .Values.ports }}
 {{- /* Who serves what, and who calls it: rules for both ends come from here, the ports are those of the Services. */}}
 {{- $flows := list
-  (dict "server" "gateway" "port" $ports.grpc "callers" (list "gateway" "authority" "test"))
+  (dict "server" "gateway" "port" $ports.grpc "callers" (list "gateway" "authority" "test" "secrets"))
   (dict "server" "metadata" "port" $ports.raft "callers" (list "metadata" "storage" "gateway" "authority"))
   (dict "server" "storage" "port" $ports.chunks "callers" (list "gateway" "storage" "metadata"))
   (dict "server" "authority" "port" $ports.authority "callers" (list "metadata" "storage" "gateway"))

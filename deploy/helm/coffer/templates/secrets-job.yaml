@@ -34,6 +34,10 @@ rules:
   - apiGroups: [""]
     resources: [persistentvolumeclaims, pods]
     verbs: [list]
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ printf "%s-authority-founding" (include "coffer.fullname" .) | quote }}]
+    verbs: [get]
   - apiGroups: [apps]
     resources: [statefulsets]
     verbs: [list]
@@ -72,6 +76,13 @@ spec:
   ingress: []
   egress:
     {{- include "coffer.dnsEgress" . | nindent 4 }}
+    - ports:
+        - protocol: TCP
+          port: {{ int .Values.ports.grpc }}
+      to:
+        - podSelector:
+            matchLabels:
+              {{- include "coffer.selector" (list . "gateway") | nindent 14 }}
     - ports:
         {{- range .Values.networkPolicy.apiServer.ports }}
         - protocol: TCP
@@ -129,6 +140,10 @@ spec:
             - cluster-secrets
             - --secret
             - {{ include "coffer.secret" . }}
+            - --server
+            - {{ include "coffer.fullname" . }}-gateway.{{ .Release.Namespace }}.svc:{{ int .Values.ports.grpc }}
+            - --ca
+            - /etc/coffer/trust/ca.pem
             - --release
             - {{ include "coffer.release" . | quote }}
             {{- if .Values.administrator.existingSecret }}
@@ -146,7 +161,17 @@ spec:
             - name: token
               mountPath: /var/run/secrets/kubernetes.io/serviceaccount
               readOnly: true
+            - name: trust
+              mountPath: /etc/coffer
+              readOnly: true
       volumes:
+        # To ask the running cluster whether registration is open. The Secret is absent before the first install.
+        - name: trust
+          projected:
+            defaultMode: 0440
+            sources:
+              {{- include "coffer.trustSource" . | nindent 14 }}
+                  optional: true
         # The same files as those of an automatic mount, with a token that is good for ten minutes only.
         - name: token
           projected:

@@ -195,6 +195,26 @@ impl Release {
         refused
     }
 
+    /// Values that would have no effect are rejected, also with a used confirmation or on a reinstall.
+    fn check_ineffective_values(&mut self, alice: &Alice) {
+        let admin = alice.work.join("admin");
+        let order =
+            |who| alice.coffer(&["order", "registration", who, "--admin", admin.to_str().unwrap()]);
+        let confirmed = "upgrade.confirmed={authority.openRegistration=false,storage.weight=7}";
+        order("open");
+        let rejected = self.is_refused(&[confirmed]);
+        assert!(rejected.contains("registration is open in the cluster"), "{rejected}");
+        order("invited");
+        assert_eq!(self.upgrade(&[VALUES[0], confirmed]), BTreeSet::new());
+
+        let changed = [VALUES[0], confirmed, "storage.weight=7"];
+        let reinstall = Rendered::of(&self.helm, &changed).unwrap();
+        let on_reinstall = self.kubernetes.check_reinstall(&reinstall).unwrap_err().to_string();
+        for rejected in [on_reinstall, self.is_refused(&changed)] {
+            assert!(rejected.contains("upgrade.confirmed={storage.weight=7@2}"), "{rejected}");
+        }
+    }
+
     /// What `helm test` does.
     fn test(&mut self) {
         let job = self.kubernetes.rendered.hook("test").unwrap().clone();
@@ -238,6 +258,7 @@ fn the_rendered_chart_runs() {
     let refused = release.is_refused(&[]);
     assert!(refused.contains("the Secret coffer-secrets is missing"), "{refused}");
     assert!(release.kubernetes.api.swap_secret("coffer-secrets", secret).is_none());
+    release.check_ineffective_values(&alice);
 
     let owners = release.kubernetes.owners();
     for owner in &owners {

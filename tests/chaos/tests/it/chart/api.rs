@@ -156,6 +156,13 @@ impl Api {
             let list = json!({ "metadata": {}, "items": items });
             return Ok(if allowed { (200, list) } else { refusal(403, "Forbidden") });
         }
+        if let ("GET", Some((_, name))) = (method, path.split_once("/configmaps/"))
+            && kept.allows(account, "get", "configmaps", Some(name))
+        {
+            let mut maps = kept.listed.get("configmaps").into_iter().flatten();
+            let found = maps.find(|map| map["metadata"]["name"] == name);
+            return Ok(found.map_or_else(|| refusal(404, "NotFound"), |map| (200, map.clone())));
+        }
         match (method, path.strip_prefix(&all)) {
             ("GET", Some(rest)) if rest.starts_with('/') => {
                 let name = &rest[1..];

@@ -109,6 +109,18 @@ impl Kubernetes {
         Ok(())
     }
 
+    /// Runs the hook of `helm install` against what `helm uninstall` would leave in the API.
+    pub(crate) fn check_reinstall(&mut self, rendered: &Rendered) -> Result<String> {
+        self.tell_what_is_there()?;
+        let kept = self.rendered.config_maps.values().map(|map| json!(map));
+        let kept =
+            kept.filter(|map| map["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep");
+        self.api.list("configmaps", kept.collect());
+        self.api.list("statefulsets", Vec::new());
+        self.api.list("pods", Vec::new());
+        self.run(rendered.hook("pre-install").context("the chart has a hook")?)
+    }
+
     /// Has the API know the StatefulSets, their pods and volumes.
     fn tell_what_is_there(&self) -> Result<()> {
         let (mut pods, mut claims) = (Vec::new(), Vec::new());
