@@ -195,11 +195,13 @@ impl AdminService for Admin {
             Ok(query::policy(view).map_err(store_failed)?.order_number >= number)
         });
         let revision = revision.await?;
-        let shared_by = match decoded.what {
-            Decision::Suspend { principal, suspended: true } => self.shared_by(principal).await?,
-            _ => Vec::new(),
+        let affected = match decoded.what {
+            Decision::Suspend { principal, suspended: true } => {
+                self.affected_by_suspension(principal).await?
+            }
+            _ => pb::GiveOrderResponse::default(),
         };
-        Ok(Response::new(pb::GiveOrderResponse { revision, shared_by }))
+        Ok(Response::new(pb::GiveOrderResponse { revision, ..affected }))
     }
 
     async fn find_home(
@@ -230,7 +232,7 @@ impl AdminService for Admin {
             };
             let Some(proof) = proof else { return Ok(found) };
             let caller = authorised(view, &proof, &about)?;
-            if principal != caller {
+            if !query::people_behind(view, &principal).map_err(store_failed)?.contains(&caller) {
                 return Ok(found);
             }
             let used = query::usage(view, &home).map_err(store_failed)?;
@@ -296,11 +298,23 @@ impl Admin {
         signed.map(|(key, _)| key).ok_or_else(refused)
     }
 
-    /// The names of those who have shared something with somebody.
-    async fn shared_by(&self, principal: PrincipalId) -> Result<Vec<String>, Status> {
+    /// The users and groups that the suspension of `principal` affects.
+    async fn affected_by_suspension(
+        &self,
+        principal: PrincipalId,
+    ) -> Result<pb::GiveOrderResponse, Status> {
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
-        reading(move || query::shared_by(&confirmed.view, &principal).map_err(store_failed)).await
+        reading(move || {
+            let view = &confirmed.view;
+            Ok(pb::GiveOrderResponse {
+                shared_by: query::shared_by(view, &principal).map_err(store_failed)?,
+                groups_without_admin: query::groups_without_admin(view, &principal)
+                    .map_err(store_failed)?,
+                ..Default::default()
+            })
+        })
+        .await
     }
 
     async fn checked(

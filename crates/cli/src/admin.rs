@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use coffer_client::admin::Affected;
 use coffer_client::contact::StateDir;
 use coffer_client::{Administration, AuditEvents, Authority, ClientError, Endpoint};
 use coffer_model::audit::EventQuery;
@@ -231,7 +232,7 @@ impl<'a> Operator<'a> {
     async fn carry(&mut self, mut proposal: Proposal) -> Result<()> {
         let review = self.cluster.sign(&mut proposal, &self.key).await?;
         if review.lacking() == 0 && self.sign_to.is_none() {
-            told_to_owners(&self.cluster.submit(&proposal).await?);
+            report_affected(&self.cluster.submit(&proposal).await?);
             return settle(self.dir.as_deref(), &self.cluster);
         }
         let file = self.sign_to.clone().unwrap_or_else(|| file_of(&review));
@@ -270,8 +271,14 @@ impl<'a> Operator<'a> {
     }
 }
 
-/// Says who has shared something with a user that was suspended, and what they can do.
-pub(crate) fn told_to_owners(shared_by: &[String]) {
+/// Reports who is affected by a suspension, and what they can do.
+pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Affected) {
+    for group in groups_without_admin {
+        output::remark(&format!(
+            "warning: group {group} has no active admin, so members cannot be added or removed. To appoint one, \
+             `coffer order resume` the user and have them run `coffer group add {group} USER --admin`"
+        ));
+    }
     if !shared_by.is_empty() {
         output::remark(&format!(
             "these users and groups have shared files with them: {}; `coffer access --user NAME` shows each of them which",

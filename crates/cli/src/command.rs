@@ -165,7 +165,10 @@ pub(crate) enum Command {
     ///
     /// Older versions count, and what was deleted until it is purged, which is when the retention that
     /// administrators ordered is over.
-    Quota,
+    Quota {
+        /// Show the usage and quota of this group instead; you must be a member
+        group: Option<String>,
+    },
     /// Everything about one file or directory
     Stat(Stat),
     /// Give a user or group access to a file or directory, with everything below it
@@ -333,7 +336,7 @@ impl Command {
             Self::Find(args) => args.run(&console).await,
             Self::Du(args) => args.run(&console).await,
             Self::Df => df::run(&console).await,
-            Self::Quota => quota::run(&console).await,
+            Self::Quota { group } => quota::run(&console, group.as_deref()).await,
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,

@@ -203,7 +203,7 @@ pub(crate) fn number(error: &ClientError) -> u8 {
         E::Denied { .. }
         | E::CrossHome { .. }
         | E::InviteRequired
-        | E::QuotaExceeded
+        | E::QuotaExceeded { .. }
         | E::Proposal(
             ProposalError::NotAnAdministrator { .. }
             | ProposalError::SignedAlready { .. }

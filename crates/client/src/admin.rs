@@ -39,6 +39,15 @@ pub struct Layouts {
     pub former: Vec<Layout>,
 }
 
+/// Who is affected by a user's suspension, according to the server.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Affected {
+    /// Users and groups that have shared something with the user.
+    pub shared_by: Vec<String>,
+    /// Groups that are left without an admin who can log in.
+    pub groups_without_admin: Vec<String>,
+}
+
 impl Administration {
     /// Meets the cluster behind `endpoint`, as [`Pinned::meet`] does.
     pub async fn connect(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
@@ -147,9 +156,8 @@ impl Administration {
         Ok(review)
     }
 
-    /// Has a proposal carried out that enough administrators have signed. Where it suspends a user, this gives the names of those
-    /// who have shared something with that user.
-    pub async fn submit(&mut self, proposal: &Proposal) -> Result<Vec<String>, ClientError> {
+    /// Has a proposal carried out that enough administrators have signed. If it suspends a user, returns who is affected.
+    pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
         let signed = proposal.enough(self.present().await?.borrowed())?;
         let refused = |status| ClientError::of_status(&status);
         match signed {
@@ -158,7 +166,7 @@ impl Administration {
                 let request = pb::ChangeDescriptorRequest { descriptor };
                 self.transport.change_descriptor(request).await.map_err(refused)?;
                 self.follow().await?;
-                Ok(Vec::new())
+                Ok(Affected::default())
             }
             Signed::Order { bytes, signatures } => {
                 let signatures = signatures
@@ -169,7 +177,9 @@ impl Administration {
                     })
                     .collect();
                 let request = pb::GiveOrderRequest { order: bytes.into(), signatures };
-                Ok(self.transport.give_order(request).await.map_err(refused)?.shared_by)
+                let pb::GiveOrderResponse { shared_by, groups_without_admin, .. } =
+                    self.transport.give_order(request).await.map_err(refused)?;
+                Ok(Affected { shared_by, groups_without_admin })
             }
         }
     }

@@ -9,7 +9,7 @@ use coffer_crypto::error::CryptoError;
 use coffer_model::bundle::{BundleRejection, ProofFailure};
 use coffer_model::descriptor::DescriptorError;
 use coffer_model::encoding::{Malformed, decode};
-use coffer_model::name::NameError;
+use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::op::Rejection;
 use coffer_model::proposal::ProposalError;
 use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
@@ -229,7 +229,10 @@ pub enum ClientError {
     },
     /// The quota of the home is used up.
     #[error("the quota is used up; ask an administrator for more")]
-    QuotaExceeded,
+    QuotaExceeded {
+        /// The user or group whose home is full, if the operation names a path.
+        owner: Option<UserName>,
+    },
     /// Nobody answered in time.
     #[error("the cluster does not answer: {detail}")]
     Unavailable {
@@ -381,7 +384,9 @@ impl ClientError {
             Rejection::TooDeep => Self::TooDeep { what },
             Rejection::NameTaken => Self::NameTaken { name: what },
             Rejection::InviteRequired => Self::InviteRequired,
-            Rejection::QuotaExceeded => Self::QuotaExceeded,
+            Rejection::QuotaExceeded => Self::QuotaExceeded {
+                owner: subject.parse::<RemotePath>().ok().and_then(|path| path.home().cloned()),
+            },
             Rejection::ReceiptsExpired => {
                 Self::NotDurable { what: format!("the receipts for {what} have run out") }
             }
@@ -465,7 +470,7 @@ impl ClientError {
                 | Self::Unavailable { .. }
                 | Self::Connect { .. }
                 | Self::RolledBack { .. }
-                | Self::QuotaExceeded
+                | Self::QuotaExceeded { .. }
                 | Self::Stopped
         )
     }

@@ -41,7 +41,7 @@ use crate::usage::HomeUsage;
 use crate::walk::{TreeWalk, Visit};
 use crate::{
     append, check, download, edit, find, get_tree, groups, history, messages, names, past, people,
-    published, put_tree, restore, restore_tree, sync, trash, upload, usage, walk, whose,
+    published, put_tree, restore, restore_tree, sync, trash, upload, walk, whose,
 };
 
 /// A logged-in user. Clones share everything.
@@ -392,7 +392,7 @@ impl Session {
 
     /// What the user's own home uses and may use.
     pub async fn usage(&self) -> Result<HomeUsage, ClientError> {
-        usage::usage(self).await
+        self.usage_of(self.name()).await
     }
 
     // -- Reading files -----------------------------------------------------------------------------

@@ -487,7 +487,11 @@ impl Session {
         // Where that is not known, the members refuse it in the end.
         let Ok(usage) = self.usage().await else { return Ok(()) };
         let fits = |quota: u64| usage.used_bytes.saturating_add(length) <= quota;
-        if usage.quota_bytes.is_none_or(fits) { Ok(()) } else { Err(ClientError::QuotaExceeded) }
+        if usage.quota_bytes.is_none_or(fits) {
+            Ok(())
+        } else {
+            Err(ClientError::QuotaExceeded { owner: home })
+        }
     }
 
     /// The slots of a source, front to back, each with room for its bytes.

@@ -23,19 +23,27 @@ pub struct HomeUsage {
     pub used_rows: u64,
 }
 
-impl HomeUsage {
-    pub(crate) async fn ask(
-        transport: &dyn Transport,
-        session: &Credentials,
-        name: &UserName,
-    ) -> Result<Self, ClientError> {
-        let answer = find(transport, Some(session), name).await?;
-        let home = home_in(&answer)?;
-        // Each home has its root. Only a gateway that does not pass the session on leaves this out.
+impl Session {
+    /// The usage and quota of the user's own home, or of a group that the user is a member of.
+    pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
+        let connection = self.connection();
+        let answer = find(&*connection.transport, Some(&connection.credentials), name).await?;
+        let (home, is_own) = (home_in(&answer)?, name == self.name());
+        // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
+        // gateway that does not forward the session causes that.
         if answer.used_inodes == 0 {
-            return Err(ClientError::OtherRelease);
+            let what =
+                format!("the quota of {name} (you can see your own and those of your groups)");
+            return Err(if is_own {
+                ClientError::OtherRelease
+            } else {
+                ClientError::Denied { what }
+            });
         }
-        Ok(Self {
+        if is_own && home != self.own_home().inode {
+            return Err(ClientError::tampered("the usage of another home"));
+        }
+        Ok(HomeUsage {
             home,
             used_bytes: answer.used_bytes,
             quota_bytes: answer.quota_bytes,
@@ -76,14 +84,4 @@ async fn find(
 fn home_in(answer: &pb::FindHomeResponse) -> Result<InodeId, ClientError> {
     InodeId::try_from(answer.home.as_ref())
         .map_err(|_| ClientError::tampered("a home's id that is none"))
-}
-
-pub(crate) async fn usage(session: &Session) -> Result<HomeUsage, ClientError> {
-    let connection = session.connection();
-    let usage =
-        HomeUsage::ask(&*connection.transport, &connection.credentials, session.name()).await?;
-    if usage.home != session.own_home().inode {
-        return Err(ClientError::tampered("the usage of another home"));
-    }
-    Ok(usage)
 }

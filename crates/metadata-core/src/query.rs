@@ -47,7 +47,7 @@ pub use access::{
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
-pub use people::{Registrant, registrants};
+pub use people::{Registrant, groups_without_admin, registrants};
 pub use placement::{feed, feed_position, files_of, layouts, proofs, releasable, rows_of};
 pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
 pub(crate) use trash::last_name;

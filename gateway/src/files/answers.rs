@@ -122,7 +122,9 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         E::ListingGone => {
             (Code::Aborted, "LISTING_GONE", "the listing was interrupted; begin it again")
         }
-        E::QuotaExceeded => (Code::ResourceExhausted, "QUOTA_EXCEEDED", "the quota is used up"),
+        E::QuotaExceeded { .. } => {
+            (Code::ResourceExhausted, "QUOTA_EXCEEDED", "the quota is used up")
+        }
         E::Unavailable { .. } | E::NotDurable { .. } | E::DataMissing { .. } => {
             let text = "the cluster does not answer, or lacks nodes; try again";
             let code = Code::Unavailable;

@@ -346,7 +346,7 @@ mod tests {
     }
 
     async fn refuse(_: PieceStream) -> Put {
-        Err(ClientError::QuotaExceeded)
+        Err(ClientError::QuotaExceeded { owner: None })
     }
 
     /// Goal: uploads that have ended, well or not, take no place from new ones, and are still answered.

@@ -19,7 +19,7 @@ use serde_json::json;
 use crate::admin::words::{self, InForce};
 use crate::admin::{
     ADMINISTRATOR, AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of,
-    read_proposal, settle, show, told_to_owners, waits, write_new,
+    read_proposal, report_affected, settle, show, waits, write_new,
 };
 use crate::args::Global;
 use crate::output;
@@ -300,7 +300,7 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
         Proposed::Descriptor(next) => next.nodes != cluster.descriptor().nodes,
         Proposed::Order { .. } => false,
     };
-    told_to_owners(&cluster.submit(&proposal).await?);
+    report_affected(&cluster.submit(&proposal).await?);
     settle(dir.as_deref(), &cluster)?;
     if global.json {
         output::json(&words::signatures_json(&review, file));

@@ -4,13 +4,16 @@ use anyhow::Result;
 use coffer_client::{ClientError, HomeUsage, Session};
 use serde_json::json;
 
+use super::path::user;
 use crate::console::Console;
 use crate::output::{bytes_text, time_text};
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(super) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
+    let group = group.map(user).transpose()?;
     console
         .in_session(async |session| {
-            let (usage, name) = (session.usage().await?, session.name());
+            let name = group.as_ref().unwrap_or(session.name());
+            let usage = session.usage_of(name).await?;
             let retention_ms = session.status().await?.retention_ms;
             let value = json!({
                 "user": name.as_str(), "home": usage.home.to_string(),
@@ -27,18 +30,19 @@ pub(super) async fn run(console: &Console) -> Result<()> {
 /// Where a quota is used up, says how much it is, as far as the cluster can be asked.
 pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
     let Err(error) = done else { return Ok(()) };
-    if !matches!(error.downcast_ref(), Some(ClientError::QuotaExceeded)) {
-        return Err(error);
-    }
-    let (Ok(usage), Ok(status)) = (session.usage().await, session.status().await) else {
+    let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
         return Err(error);
     };
-    if usage.quota_bytes.is_none() {
-        return Err(error.context(
-            "what is put into the home of somebody else counts for its owner, who has no room left",
-        ));
-    }
-    Err(error.context(figures_text(&usage, status.retention_ms)))
+    let text = match (session.usage_of(owner).await, session.status().await) {
+        (Ok(usage), Ok(status)) if owner == session.name() => {
+            figures_text("your files", &usage, status.retention_ms)
+        }
+        (Ok(usage), Ok(status)) => {
+            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
+        }
+        _ => format!("files in /{owner} count towards the quota of {owner}"),
+    };
+    Err(error.context(text))
 }
 
 /// How much is used and allowed, one line for each kind.
@@ -64,10 +68,10 @@ fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     .join("\n")
 }
 
-fn figures_text(usage: &HomeUsage, retention_ms: u64) -> String {
+fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
     format!(
-        "your files use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
+        "{files} use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
          purged, {} later",
         bytes_text(usage.used_bytes),
         time_text(retention_ms)

@@ -1,11 +1,13 @@
 //! The users and groups of a cluster, with what their homes use.
 
+use coffer_model::access::Member;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{GroupLeaf, UserLeaf};
 
+use crate::access;
 use crate::apply::suspension;
 use crate::query::policy::quota;
-use crate::query::usage;
+use crate::query::{sharers, usage};
 use crate::state::{Row, Usage, parse};
 use crate::tables::{Table, TableError, Tables};
 
@@ -64,4 +66,27 @@ pub fn registrants(
         })
     };
     found.into_iter().map(registrant).collect()
+}
+
+/// The groups that `user` administers and in which every admin is suspended, sorted by name.
+pub fn groups_without_admin(
+    tables: &impl Tables,
+    user: &PrincipalId,
+) -> Result<Vec<String>, TableError> {
+    let mut names = Vec::new();
+    for owner in sharers(tables, user)? {
+        let Some(group) = access::group(tables, &owner)? else { continue };
+        let Some(home) = access::shared_vault(tables, &group.leaf.home)? else { continue };
+        let mut admins = access::members_of(tables, &home)?;
+        admins.retain(Member::is_permanent_admin);
+        let mut is_affected = admins.iter().any(|admin| admin.principal == *user);
+        for admin in &admins {
+            is_affected &= suspension(tables, &admin.principal)?.is_some_and(|it| it.is_suspended);
+        }
+        if is_affected && let Some(name) = tables.get(Table::Principals, owner.as_bytes())? {
+            names.push(String::from_utf8_lossy(&name).into_owned());
+        }
+    }
+    names.sort();
+    Ok(names)
 }

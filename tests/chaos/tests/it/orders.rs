@@ -1,6 +1,6 @@
 //! What administrators order for everybody: who can register, and how much room a user has.
 
-use coffer_chaos::Cluster;
+use coffer_chaos::{Cluster, noise};
 use serde_json::Value;
 
 fn order(cluster: &Cluster, args: &[&str]) -> String {
@@ -85,4 +85,58 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     cluster.coffer("bob", &["rm", "/bob/large"]).unwrap();
     order(&cluster, &["quota", "none"]);
     cluster.coffer("alice", &["put", &large, "/alice/large"]).unwrap();
+}
+
+#[test]
+fn quotas_and_suspensions_name_the_group_they_affect() {
+    let cluster = Cluster::start_in_one_process().unwrap();
+    let run =
+        |user, line: &str| cluster.coffer(user, &line.split(' ').collect::<Vec<_>>()).unwrap();
+    for user in ["alice", "bob", "carol"] {
+        cluster.coffer(user, &["register", user]).unwrap();
+    }
+    for line in [
+        "group create team",
+        "group add team bob",
+        "group create pair",
+        "group add pair bob --admin",
+        "mkdir /team/open",
+        "share /team/open carol --role writer",
+    ] {
+        run("alice", line);
+    }
+    order(&cluster, &["quota", "5M"]);
+    order(&cluster, &["quota", "--user", "team", "1M"]);
+    let quota: Value = serde_json::from_str(&run("bob", "quota team --json")).unwrap();
+    assert_eq!(quota["quota_bytes"], 1 << 20, "{quota}");
+    for (user, other) in [("carol", "team"), ("bob", "alice")] {
+        assert_eq!(refused(&cluster, user, &["quota", other]).0, Some(6));
+    }
+    let tree = cluster.work_dir().unwrap();
+    let file = tree.join("large");
+    std::fs::write(&file, noise(1, 2 << 20)).unwrap();
+    let put = ["put", file.to_str().unwrap(), "/team/open/large"];
+    for args in [put.as_slice(), &["put", "-r", tree.to_str().unwrap(), "/team/tree"]] {
+        let (code, said) = refused(&cluster, "bob", args);
+        assert!(
+            code == Some(6) && said.contains("group team") && said.contains("of 1 MiB"),
+            "{said}"
+        );
+    }
+    let (code, said) = refused(&cluster, "carol", &put);
+    assert!(code == Some(6) && said.contains("quota of team") && !said.contains("MiB"), "{said}");
+
+    let dir = cluster.cluster_dir();
+    for (user, expected) in
+        [("carol", [false, false]), ("alice", [true, false]), ("bob", [false, true])]
+    {
+        let (code, said) = refused(
+            &cluster,
+            "operator",
+            &["order", "suspend", user, "--dir", dir.to_str().unwrap()],
+        );
+        let warned =
+            ["team", "pair"].map(|group| said.contains(&format!("{group} has no active admin")));
+        assert_eq!((code, warned), (Some(0), expected), "{user}: {said}");
+    }
 }
