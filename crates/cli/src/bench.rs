@@ -19,6 +19,7 @@ use crate::output;
 use ceilings::Ceilings;
 use cpu::Processes;
 use failover::FailoverArgs;
+use groups::GroupsArgs;
 use history::HistoryArgs;
 use listing::ListingArgs;
 use many::ManyArgs;
@@ -30,6 +31,7 @@ use works::Works;
 mod ceilings;
 mod cpu;
 mod failover;
+mod groups;
 mod history;
 mod listing;
 mod many;
@@ -55,6 +57,8 @@ pub(crate) enum BenchCommand {
     History(HistoryArgs),
     /// A directory of very many files that is shared with some people, and taken back from one
     Sharing(SharingArgs),
+    /// Read latency in a group after thousands of membership changes, compared with a new group
+    Groups(GroupsArgs),
     /// How long clients stand still when the leading metadata member is killed, or restarted
     Failover(FailoverArgs),
     /// How fast a lost storage node is made up for, and what clients notice of it
@@ -164,6 +168,10 @@ async fn measure_one(
         }
         BenchCommand::Sharing(args) => {
             let measured = sharing::measure(args, folder, cluster).await?;
+            (measured.json(), measured.text())
+        }
+        BenchCommand::Groups(args) => {
+            let measured = groups::measure(args, folder, cluster).await?;
             (measured.json(), measured.text())
         }
         BenchCommand::Failover(args) => {
