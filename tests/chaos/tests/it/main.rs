@@ -42,6 +42,7 @@ mod rotation;
 mod skew;
 mod slow_commit;
 mod slow_pipe;
+mod stores;
 mod sync;
 mod upgrade;
 mod web;

@@ -12,7 +12,7 @@ use serde_json::Value;
 /// history does not reach so far, the present program stands in for it.
 fn previous_core_version() -> u64 {
     let real = |build: Build| fs::canonicalize(build.binary().unwrap()).unwrap();
-    if real(Build::Previous) == real(Build::This) { u64::from(CORE_VERSION_MAX) } else { 3 }
+    if real(Build::Previous) == real(Build::This) { u64::from(CORE_VERSION_MAX) } else { 7 }
 }
 
 /// Tells clients to stop, also where the test has failed.
@@ -98,8 +98,7 @@ fn check_all(cluster: &Cluster, files: &[(String, String)]) {
     }
 }
 
-/// Users that one build has made are at home in the other one. Only a password that has its credential to itself is
-/// changed by new programs alone.
+/// Users registered by one build can log in and change their password with the other.
 fn check_users(cluster: &Cluster) {
     let new = cluster.work_dir().unwrap().join("new-password");
     fs::write(&new, "another long password\n").unwrap();
@@ -112,13 +111,8 @@ fn check_users(cluster: &Cluster) {
             cluster.coffer_of(build, user, &["login", user]).unwrap();
             cluster.coffer_of(build, user, &["ls", "-l", &format!("/{user}")]).unwrap();
         }
+        cluster.coffer_of(used_by, user, &passwd).unwrap();
     }
-    cluster.coffer_of(Build::This, "bob", &passwd).unwrap();
-    if previous_core_version() < u64::from(CORE_VERSION_MAX) {
-        let refused = cluster.coffer_of(Build::Previous, "carol", &passwd).unwrap_err();
-        assert!(refused.to_string().contains("newer"), "{refused}");
-    }
-    cluster.coffer_of(Build::This, "carol", &passwd).unwrap();
 }
 
 /// What dave writes over, removes and replaces with programs of the previous build.
