@@ -115,6 +115,11 @@ for vector in of("ops.md", "op: "):
     check(vector["name"], hashes, vector["leaf_hashes"])
     refused(vector["name"], lambda: d.decode(raw(vector) + b"\0", d.op))
     refused(vector["name"], lambda: d.decode(raw(vector)[:-1], d.op))
+revoked = raw(VECTORS["objects.md", "list of members, one revoked"])
+check("revoked member", [it.until for it in d.decode(revoked, d.many(d.LISTED))], [None, 0])
+verb, (changed,) = d.decode(raw(VECTORS["ops.md", "op: revoke"]), d.op)
+found = (verb, changed.leaf.members, changed.leaf.keys)
+check("revoke", found, ("revoke", d.H("coffer/v1/payload", revoked), access[0].keys))
 
 # Signatures, all of them, and none under another domain.
 for (_, name), vector in VECTORS.items():

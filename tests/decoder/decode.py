@@ -372,7 +372,7 @@ def head_change(reader):
 
 def op(reader):
     """The name of the op and its changes."""
-    number = reader.choice(21)
+    number = reader.choice(22)
     if number == 0:
         return "register", [change("user")(reader), change("vault")(reader), change("attrs")(reader)]
     if number == 1:
@@ -426,6 +426,8 @@ def op(reader):
     if number == 20:
         reader.id()
         return "count download", []
+    if number == 21:
+        return "revoke", [change("access")(reader)]
     left, reached = reader.option(lambda: change("entry")(reader)), change("entry")(reader)
     reader.option(lambda: FORMER_KEY(reader))
     return "move", ([left] if left else []) + [reached]

@@ -485,7 +485,20 @@ fn ops() -> Vec<(&'static str, Op)> {
     ops.push(("end sessions", Op::EndSessions));
     ops.push(("renew user", renew_user()));
     ops.push(("count download", Op::CountDownload { inode: file() }));
+    ops.push(("revoke", revoke()));
     ops
+}
+
+fn revoked_members() -> Vec<coffer_model::access::Member> {
+    let mut members = members();
+    members[1].until = Some(LogTime::ZERO);
+    members
+}
+
+fn revoke() -> Op {
+    let expected = Some(leaf_hash_of(&Object::Vault(shared()), None, Leaf::Access(access_leaf())));
+    let leaf = AccessLeaf { members: payload_hash(&encode(&revoked_members())), ..access_leaf() };
+    Op::Revoke { vault: Change { key: shared(), expected, leaf } }
 }
 
 fn group_leaf() -> GroupLeaf {
@@ -958,6 +971,8 @@ fn objects(vectors: &mut Vectors) {
     );
     let hash = |list: &[u8]| json!({"payload_hash": payload_hash(list).to_string()});
     vectors.encoding("list of members", &members(), hash(&encode(&members())));
+    let revoked = revoked_members();
+    vectors.encoding("list of members, one revoked", &revoked, hash(&encode(&revoked)));
     for (name, keys) in [
         ("list of keys", member_keys(false)),
         ("list of keys, after somebody's time", member_keys(true)),

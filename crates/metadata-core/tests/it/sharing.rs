@@ -1,12 +1,16 @@
 //! Shared vaults: random changes by four people and a group, against a plain model of who may do what. After every step the servers'
 //! answers agree with the model, and nothing is ever sealed with a key that somebody knows who has lost access.
 
+mod continuity;
 mod everybody;
+mod lookups;
+mod revoke;
+mod steps;
 
 use std::collections::BTreeMap;
 
 use coffer_metadata_core::query::{self, QueryError};
-use coffer_metadata_core::state::{InodeState, VaultState, load};
+use coffer_metadata_core::state::{CORE_VERSION_MAX, InodeState, VaultState, load};
 use coffer_metadata_core::{Reply, Table};
 use coffer_model::access::{AccessLeaf, FormerKey, Member, MemberKey, ParentKey};
 use coffer_model::encoding::encode;
@@ -29,6 +33,9 @@ use crate::renewals::Renewal;
 /// Alice, whose home it is, and three others.
 const PEOPLE: [&str; 4] = ["alice", "bob", "carol", "dave"];
 const ALICE: usize = 0;
+const BOB: usize = 1;
+const CAROL: usize = 2;
+const DAVE: usize = 3;
 /// The group, where a list names somebody.
 const TEAM: usize = 4;
 
@@ -338,12 +345,7 @@ impl World {
         for name in names.into_iter().rev() {
             let row = self.cluster.entry(&name).unwrap();
             if row.leaf.generation < self.generation(name.directory) {
-                let mut draft = Draft::new();
-                let (mut entry, former) = self.renamed(&mut draft, name, &row.leaf, true);
-                entry.leaf.state = row.leaf.state;
-                entry.leaf.adopted_at = row.leaf.adopted_at;
-                draft.push(Op::Renew { entry, former: former.unwrap() });
-                self.submit(person, &draft, &[name.directory]).unwrap();
+                self.rotate(person, name).unwrap();
             }
         }
     }
@@ -543,8 +545,8 @@ struct Play {
 }
 
 impl Play {
-    fn new() -> Self {
-        let world = World::new();
+    fn new(version: u32) -> Self {
+        let world = World::of_version(version);
         let home = world.home();
         let root =
             Node { inode: home, parent: None, kind: Kind::Directory, is_live: true, list: None };
@@ -812,9 +814,10 @@ proptest! {
     /// Proves S56, S57, S59 of docs/semantics.md.
     #[test]
     fn who_has_lost_access_opens_nothing_new(
-        steps in prop::collection::vec((0usize..4, action()), 1..40)
+        steps in prop::collection::vec((0usize..4, action()), 1..40),
+        version in 6..=CORE_VERSION_MAX,
     ) {
-        let mut play = Play::new();
+        let mut play = Play::new(version);
         for (who, action) in steps {
             // Alice does more than others: without her nothing is shared.
             play.step(if who == 3 && matches!(action, Action::Share { .. }) { ALICE } else { who }, &action);
@@ -840,8 +843,6 @@ fn shared_folder(role: Role) -> (World, InodeId, InodeId) {
     world.submit(ALICE, &draft, &[]).unwrap();
     (world, folder, file)
 }
-
-const BOB: usize = 1;
 
 impl World {
     fn write_as(&mut self, person: usize, file: InodeId) {

@@ -1,18 +1,12 @@
 //! What is there for everybody in the cluster, and how often it was fetched.
 
 use coffer_model::access::EVERYBODY;
-use coffer_model::log::SystemOp;
 
 use super::*;
 
-const CAROL: usize = 2;
-
 /// A public directory of Alice's with a file in it, which has two versions, in a cluster of this version of the state machine.
 fn published(version: u32) -> (World, InodeId, InodeId) {
-    let mut world = World::new();
-    if version > 6 {
-        world.cluster.system(SystemOp::CoreVersion { version });
-    }
+    let mut world = World::of_version(version);
     let (public, file) = (inode("public"), inode("file"));
     let home = world.home();
     for (name, made, kind) in

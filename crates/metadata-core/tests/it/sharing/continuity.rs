@@ -1,0 +1,90 @@
+//! Key rotation on demand, and the history that stays visible when lists change. Each test compares core versions 7 and 8.
+
+use super::*;
+
+/// A folder with a file of three versions. Bob joined the folder's list after the second was written.
+fn history(version: u32) -> (World, InodeId, InodeId) {
+    let mut world = World::of_version(version);
+    let folder = world.make(world.home(), "folder", Kind::Directory);
+    let file = world.make(folder, "file", Kind::File);
+    world.write_as(ALICE, file);
+    world.set_list(folder, &[BOB], false);
+    world.write_as(ALICE, file);
+    assert_eq!(world.visible_versions(BOB, file), 2);
+    (world, folder, file)
+}
+
+#[test]
+fn a_current_key_can_be_rotated() {
+    for (version, expected) in [(7, Err(Rejection::Invalid(Rule::NothingToRenew))), (8, Ok(()))] {
+        let (mut world, folder, file) = history(version);
+        let (name, before) = (key(folder, "file"), world.generation(file));
+        assert_eq!(world.rotate(CAROL, name), Err(Rejection::Denied));
+        assert_eq!(world.rotate(BOB, name), expected);
+        let mut draft = Draft::new();
+        world.moved(&mut draft, name, key(folder, "other"), true);
+        assert_eq!(world.submit(BOB, &draft, &[folder]), expected);
+        assert_eq!(world.generation(file) - before, if expected.is_ok() { 2 } else { 0 });
+        assert_eq!(world.visible_versions(BOB, file), 2);
+    }
+}
+
+#[test]
+fn joining_a_list_keeps_the_visible_history_and_adds_none() {
+    for (version, expected) in [(7, [1, 1]), (8, [2, 1])] {
+        let (mut world, _, file) = history(version);
+        // The second record must not reset it.
+        for _ in 0..2 {
+            world.set_list(file, &[BOB, CAROL], true);
+            assert_eq!([BOB, CAROL].map(|it| world.visible_versions(it, file)), expected);
+        }
+    }
+}
+
+#[test]
+fn a_new_vault_in_between_hides_no_history() {
+    for (version, by_rekey, expected) in [(7, true, 1), (7, false, 1), (8, true, 2), (8, false, 2)]
+    {
+        let (mut world, folder, _) = history(version);
+        let middle = world.make(folder, "middle", Kind::Directory);
+        let inner = world.make(middle, "inner", Kind::File);
+        world.set_list(inner, &[], false);
+        world.write_as(ALICE, inner);
+        world.set_list(middle, &[CAROL], false);
+        if by_rekey {
+            world.refresh(ALICE, inner);
+        } else {
+            world.set_list(inner, &[], false);
+        }
+        assert_eq!([BOB, CAROL].map(|it| world.visible_versions(it, inner)), [expected, 1]);
+    }
+}
+
+#[test]
+fn history_from_another_share_or_a_restricted_period_stays_hidden() {
+    for version in [7, 8] {
+        let (mut world, folder, file) = history(version);
+        let private = world.make(world.home(), "private", Kind::File);
+        world.set_list(private, &[CAROL], false);
+        world.write_as(ALICE, private);
+        world.relocate(ALICE, private, folder);
+        world.refresh(ALICE, private);
+        assert_eq!([BOB, CAROL].map(|it| world.visible_versions(it, private)), [1, 2]);
+
+        world.set_list(file, &[], true);
+        world.write_as(ALICE, file);
+        world.set_list(file, &[BOB], false);
+        assert_eq!(world.visible_versions(BOB, file), 1);
+    }
+}
+
+#[test]
+fn an_expiry_of_zero_removes_the_access_row() {
+    for (version, rows) in [(7, 1), (8, 0)] {
+        let (mut world, folder, _) = history(version);
+        let mut draft = Draft::new();
+        world.share(&mut draft, folder, &[(BOB, Role::Writer, Some(LogTime::ZERO))], false);
+        world.submit(ALICE, &draft, &[folder]).unwrap();
+        assert_eq!(query::sharers(&world.cluster.tables, &world.who(BOB)).unwrap().len(), rows);
+    }
+}

@@ -1,0 +1,67 @@
+//! Whole steps for scenarios. Alice acts unless another person is named, and keys are rotated as needed.
+
+use coffer_model::log::SystemOp;
+
+use super::*;
+
+impl World {
+    pub(super) fn of_version(version: u32) -> Self {
+        let mut world = Self::new();
+        for version in 7..=version {
+            world.cluster.system(SystemOp::CoreVersion { version });
+        }
+        world
+    }
+
+    fn step(&mut self, person: usize, places: &[InodeId], fill: impl Fn(&Self, &mut Draft)) {
+        let outcome = self.act(person, places, |world| {
+            let mut draft = Draft::new();
+            fill(world, &mut draft);
+            draft
+        });
+        outcome.unwrap();
+    }
+
+    pub(super) fn make(&mut self, directory: InodeId, name: &str, kind: Kind) -> InodeId {
+        let made = self.next_inode();
+        self.step(ALICE, &[directory], |world, draft| {
+            world.create(draft, key(directory, name), made, kind)
+        });
+        made
+    }
+
+    pub(super) fn set_list(&mut self, inode: InodeId, writers: &[usize], restricted: bool) {
+        let others: Vec<_> = writers.iter().map(|who| (*who, Role::Writer, None)).collect();
+        self.step(ALICE, &[inode], |world, draft| world.share(draft, inode, &others, restricted));
+    }
+
+    pub(super) fn relocate(&mut self, person: usize, inode: InodeId, into: InodeId) {
+        let (from, to) = (self.state(inode).parent.unwrap(), key(into, &inode.to_string()));
+        let vault = |directory| self.vaults(directory).first().map(|(vault, _)| *vault);
+        let crosses = vault(from.directory) != vault(into);
+        self.step(person, &[from.directory, into, inode], |world, draft| {
+            world.moved(draft, from, to, crosses)
+        });
+    }
+
+    pub(super) fn remove(&mut self, person: usize, inode: InodeId) {
+        let name = self.state(inode).parent.unwrap();
+        self.step(person, &[name.directory], |world, draft| {
+            draft.remove(&world.cluster, name, false);
+        });
+    }
+
+    pub(super) fn rotate(&mut self, person: usize, name: EntryKey) -> Result<(), Rejection> {
+        let row = self.cluster.entry(&name).unwrap();
+        let mut draft = Draft::new();
+        let (mut entry, former) = self.renamed(&mut draft, name, &row.leaf, true);
+        entry.leaf.state = row.leaf.state;
+        entry.leaf.adopted_at = row.leaf.adopted_at;
+        draft.push(Op::Renew { entry, former: former.unwrap() });
+        self.submit(person, &draft, &[name.directory])
+    }
+
+    pub(super) fn visible_versions(&self, person: usize, file: InodeId) -> usize {
+        query::versions(&self.cluster.tables, self.who(person), &file, None, 9).unwrap().0.len()
+    }
+}
