@@ -79,12 +79,39 @@ fn history_from_another_share_or_a_restricted_period_stays_hidden() {
 }
 
 #[test]
-fn an_expiry_of_zero_removes_the_access_row() {
+fn an_expiry_of_zero_removes_the_access_row_of_a_home() {
     for (version, rows) in [(7, 1), (8, 0)] {
-        let (mut world, folder, _) = history(version);
+        let mut world = World::of_version(version);
+        let home = world.home();
         let mut draft = Draft::new();
-        world.share(&mut draft, folder, &[(BOB, Role::Writer, Some(LogTime::ZERO))], false);
-        world.submit(ALICE, &draft, &[folder]).unwrap();
+        world.share(&mut draft, home, &[(BOB, Role::Writer, Some(LogTime::ZERO))], false);
+        world.submit(ALICE, &draft, &[home]).unwrap();
         assert_eq!(query::sharers(&world.cluster.tables, &world.who(BOB)).unwrap().len(), rows);
+    }
+}
+
+#[test]
+fn leaving_a_directory_that_was_moved_in_reveals_no_history() {
+    // Version 7 reveals it, and must keep doing so: members replay its log entries.
+    for (version, expected) in [(7, 2), (8, 1)] {
+        let (mut world, folder, _) = history(version);
+        let private = world.make(world.home(), "private", Kind::Directory);
+        let letter = world.make(private, "letter", Kind::File);
+        world.write_as(ALICE, letter);
+        world.relocate(ALICE, private, folder);
+        world.relocate(BOB, letter, folder);
+        assert_eq!(world.visible_versions(BOB, letter), expected);
+    }
+}
+
+#[test]
+fn a_user_whose_entry_has_expired_joins_the_list_again() {
+    for (version, expected) in [(7, 1), (8, 2)] {
+        let (mut world, _, file) = history(version);
+        let mut draft = Draft::new();
+        world.share(&mut draft, file, &[(BOB, Role::Writer, Some(world.cluster.time()))], false);
+        world.submit(ALICE, &draft, &[file]).unwrap();
+        world.set_list(file, &[BOB], true);
+        assert_eq!(world.visible_versions(BOB, file), expected);
     }
 }

@@ -124,10 +124,21 @@ fn earlier_keys_continue_where_those_of_a_vault_end() {
         world.set_team(&[]);
     }
     let (tables, home) = (&world.cluster.tables, world.team.2);
-    let mut keys = query::vaults(tables, world.who(ALICE), &home).unwrap().remove(0).former_keys;
-    let oldest = keys.last().map_or(world.team_epoch(), |key| key.generation);
-    assert!(oldest > 1);
+    let mut vault = query::vaults(tables, world.who(ALICE), &home).unwrap().remove(0);
+    assert_eq!(vault.former_keys, []);
+    vault.load_former_keys(tables).unwrap();
+    let mut keys = vault.former_keys;
+    let oldest = keys.last().unwrap().generation;
+    assert_eq!(keys.len(), 1024);
     keys.extend(query::earlier_keys(tables, world.who(ALICE), &home, oldest).unwrap());
     assert!(keys.iter().map(|key| key.generation).eq((1..=1027).rev()));
     assert_eq!(allowed(query::earlier_keys(tables, world.who(BOB), &home, oldest)), None);
+}
+
+#[test]
+fn vaults_in_a_restricted_folder_of_a_group_are_found_through_its_admins() {
+    let (mut world, folder, file) = restricted_folder(8);
+    world.set_group_list(BOB, file, &[(BOB, Role::Admin)], false);
+    assert_eq!(below(&world, CAROL, folder).unwrap(), [file]);
+    assert_eq!(below(&world, ALICE, world.team.2).unwrap(), []);
 }

@@ -13,16 +13,7 @@ pub(super) fn restricted_folder(version: u32) -> (World, InodeId, InodeId) {
     world.set_team(&[(BOB, false), (CAROL, false)]);
     let folder = world.make(world.team.2, "folder", Kind::Directory);
     let file = world.make(folder, "file", Kind::File);
-    let mut members =
-        vec![world.member(BOB, Role::Admin, None), world.member(CAROL, Role::Writer, None)];
-    members.sort_by_key(|member| member.principal);
-    let mut draft = Draft::new();
-    world.share(&mut draft, folder, &[], true);
-    let lists = (draft.blob(encode(&members)), draft.blob(encode(&world.keys_for(&members))));
-    let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
-    (vault.leaf.members, vault.leaf.keys) = lists;
-    (vault.leaf.owner, _, vault.leaf.home) = world.team;
-    world.submit(ALICE, &draft, &[folder]).unwrap();
+    world.set_group_list(ALICE, folder, &[(BOB, Role::Admin), (CAROL, Role::Writer)], true);
     world.write_as(BOB, file);
     (world, folder, file)
 }
@@ -140,11 +131,7 @@ fn only_a_group_admin_revokes_access_to_a_folder_and_gains_none() {
 #[test]
 fn revoking_a_group_denies_its_members() {
     let (mut world, folder, file) = restricted_folder(8);
-    let mut draft = Draft::new();
-    world.share(&mut draft, folder, &[(TEAM, Role::Writer, None)], true);
-    let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
-    (vault.leaf.owner, _, vault.leaf.home) = world.team;
-    world.submit(BOB, &draft, &[folder]).unwrap();
+    world.set_group_list(BOB, folder, &[(ALICE, Role::Admin), (TEAM, Role::Writer)], true);
     assert!(world.can_read(CAROL, file));
     world.revoke(ALICE, folder, TEAM).unwrap();
     assert!(!world.can_read(CAROL, file));
@@ -216,6 +203,7 @@ fn the_last_admin_of_a_folder_can_be_reinstated_until_its_key_is_rotated() {
     world.revoke(ALICE, folder, BOB).unwrap();
     assert_eq!(world.reinstate(BOB, folder, BOB), Err(Rejection::Denied));
     world.reinstate(ALICE, folder, BOB).unwrap();
+    assert_eq!(world.visible_versions(BOB, file), 2);
     world.write_as(BOB, file);
 
     world.revoke(ALICE, folder, BOB).unwrap();
@@ -224,10 +212,15 @@ fn the_last_admin_of_a_folder_can_be_reinstated_until_its_key_is_rotated() {
 }
 
 #[test]
-fn no_member_is_reinstated_while_the_folder_has_an_admin() {
+fn only_the_highest_role_is_reinstated_and_only_without_an_admin() {
     let (mut world, folder, _) = restricted_folder(8);
     world.revoke(ALICE, folder, CAROL).unwrap();
     assert_eq!(world.reinstate(ALICE, folder, CAROL), MALFORMED);
+    world.revoke(ALICE, folder, BOB).unwrap();
+    assert_eq!(
+        world.reinstate(ALICE, folder, CAROL),
+        Err(Rejection::Invalid(Rule::SealedKeyLength))
+    );
 }
 
 #[test]

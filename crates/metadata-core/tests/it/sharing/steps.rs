@@ -35,6 +35,27 @@ impl World {
         self.step(ALICE, &[inode], |world, draft| world.share(draft, inode, &others, restricted));
     }
 
+    /// Sets a list in the group's home, where Alice need not be on it.
+    pub(super) fn set_group_list(
+        &mut self,
+        author: usize,
+        inode: InodeId,
+        list: &[(usize, Role)],
+        restricted: bool,
+    ) {
+        let mut members: Vec<_> =
+            list.iter().map(|(who, role)| self.member(*who, *role, None)).collect();
+        members.sort_by_key(|member| member.principal);
+        self.step(author, &[inode], |world, draft| {
+            world.share(draft, inode, &[], restricted);
+            let lists =
+                (draft.blob(encode(&members)), draft.blob(encode(&world.keys_for(&members))));
+            let Some(Op::Share { vault, .. }) = draft.ops.last_mut() else { panic!() };
+            (vault.leaf.members, vault.leaf.keys) = lists;
+            (vault.leaf.owner, _, vault.leaf.home) = world.team;
+        });
+    }
+
     pub(super) fn relocate(&mut self, person: usize, inode: InodeId, into: InodeId) {
         let (from, to) = (self.state(inode).parent.unwrap(), key(into, &inode.to_string()));
         let vault = |directory| self.vaults(directory).first().map(|(vault, _)| *vault);
