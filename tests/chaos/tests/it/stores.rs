@@ -35,10 +35,10 @@ struct Store {
 impl Store {
     fn open(commit: &str, users: &[&str]) -> Self {
         let (dir, runtime) = (TempDir::new().unwrap(), TempDir::new_in("/dev/shm").unwrap());
-        let fixture = format!("{}/testdata/store-{commit}.tar.gz", env!("CARGO_MANIFEST_DIR"));
+        let fixture = format!("{}/testdata/store-{commit}.tar.xz", env!("CARGO_MANIFEST_DIR"));
         assert!(
             Command::new("tar")
-                .args(["-xzf", &fixture])
+                .args(["-xJf", &fixture])
                 .current_dir(&dir)
                 .status()
                 .unwrap()
