@@ -67,7 +67,7 @@ fn version_7_rejects_the_bundle_without_logging_it() {
     let draft = world.with_expiry(world.team.2, BOB, Some(LogTime::ZERO));
     let (revision, signed) =
         (world.cluster.revision(), world.people[BOB].sign(&world.cluster, &draft));
-    assert_eq!(world.cluster.submit(&signed), Reply::Refused(BundleRejection::Malformed));
+    assert!(matches!(world.cluster.submit(&signed), Reply::Refused(BundleRejection::Malformed(_))));
     assert_eq!(world.cluster.revision(), revision);
 }
 
