@@ -214,6 +214,27 @@ impl LocalDir {
         Err(ClientError::Exists { what: into.path.join(name).display().to_string() })
     }
 
+    /// Renames an entry to a name that is free.
+    pub(crate) fn rename(&self, from: &OsStr, to: &OsStr) -> Result<(), ClientError> {
+        rename_to_free(&self.fd, from, &self.fd, to)
+            .map_err(|error| self.refused("name", &self.path.join(to), error))
+    }
+
+    /// Edits the directory at a relative path without following links. A subdirectory may be read-only, and keeps its mode
+    /// and time.
+    pub(crate) fn edit_below(
+        &self,
+        path: &Path,
+        edit: impl FnOnce(&Self) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        let mut names = path.iter();
+        let Some(first) = names.next() else { return edit(self) };
+        let dir = names.try_fold(self.enter(first)?, |dir, name| dir.enter(name))?;
+        let (mode, mtime_ns) = dir.attributes()?;
+        dir.open_for_filling(mode)?;
+        edit(&dir).and(dir.set_attributes(mode, mtime_ns))
+    }
+
     /// Removes what has this name, a directory with everything in it. No symbolic link is followed.
     pub(crate) fn remove(&self, name: &OsStr) -> Result<(), ClientError> {
         let local = |error| ClientError::local("remove", &self.path.join(name), error);

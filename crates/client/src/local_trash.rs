@@ -36,6 +36,11 @@ impl LocalTrash {
         Self { root, run: run_name(now), used: AtomicBool::new(false) }
     }
 
+    /// The directory that is synced.
+    pub(crate) fn root(&self) -> &LocalDir {
+        &self.root
+    }
+
     /// Where the files that this sync removed are; none if it removed nothing.
     pub(crate) fn place(&self) -> Option<PathBuf> {
         let used = self.used.load(Ordering::Relaxed);

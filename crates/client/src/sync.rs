@@ -14,6 +14,7 @@ use coffer_model::object::Kind;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
+use self::removals::Removals;
 use crate::content::{Content, FileReader};
 use crate::error::ClientError;
 use crate::local::files_in_flight;
@@ -23,6 +24,7 @@ use crate::progress::{FAILURES_MAX, Progress};
 use crate::session::{Session, Stat};
 use crate::source::Source;
 
+pub(crate) mod removals;
 mod to_local;
 mod to_remote;
 
@@ -248,6 +250,9 @@ struct Pass {
     report: SyncReport,
     tasks: JoinSet<Finished>,
     fatal: Option<ClientError>,
+    removals: Removals,
+    /// The report after the first walk, if there are more: they must not count the same names again.
+    first_walk: Option<SyncReport>,
 }
 
 impl Pass {
@@ -261,6 +266,8 @@ impl Pass {
             report: SyncReport::default(),
             tasks: JoinSet::new(),
             fatal: None,
+            removals: Removals::new(),
+            first_walk: None,
         }
     }
 
@@ -325,7 +332,10 @@ impl Pass {
             return self.fail(difference.path, error);
         }
         match difference.step {
-            Step::Add => self.report.added += 1,
+            Step::Add => {
+                self.report.added += 1;
+                self.removals.count(&difference);
+            }
             Step::Change(_) => self.report.changed += 1,
             Step::Delete => self.report.deleted += 1,
         }
@@ -357,19 +367,17 @@ impl Pass {
         Ok(self.report.failed == 0)
     }
 
-    /// Tells that nothing was deleted.
-    fn keep_extra(&mut self, shown: &str) {
-        let what = "what only the target has was kept here, for not all of the source could be taken over; put that \
-                    right and sync again";
-        self.fail(shown.to_owned(), ClientError::Invalid { what: what.to_owned() });
-    }
-
     async fn finish(mut self) -> Result<SyncReport, ClientError> {
         while let Some(done) = self.tasks.join_next().await {
             self.count(done.map_err(|_| ClientError::Stopped)?);
         }
         self.session.save_marks().await?;
-        Ok(self.report)
+        Ok(match self.first_walk {
+            Some(SyncReport { unchanged, passed_over, emptied, .. }) => {
+                SyncReport { unchanged, passed_over, emptied, ..self.report }
+            }
+            None => self.report,
+        })
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coffer_model::name::{FileName, RemotePath};
@@ -20,6 +20,7 @@ use crate::put_tree::NAMES_AT_ONCE;
 use crate::resolve::all_of_a_small_file;
 use crate::session::{Session, Stat};
 use crate::source::Source;
+use crate::sync::removals::Location;
 use crate::sync::{
     COMPARED_AT_ONCE, Difference, Pass, ROOT, Step, SyncReport, Verdict, below, in_the_way,
     needs_reading, verdict,
@@ -30,6 +31,8 @@ use crate::verify::Listing;
 /// A remote directory that is being walked.
 struct Frame {
     shown: String,
+    /// The local path below the root.
+    path: PathBuf,
     directory: Arc<Directory>,
     listing: Listing,
     ended: bool,
@@ -43,6 +46,7 @@ struct Frame {
 /// A directory below that is still to be walked.
 struct Waiting {
     shown: String,
+    path: PathBuf,
     directory: Arc<Directory>,
     into: Option<Arc<Filling>>,
 }
@@ -63,41 +67,25 @@ pub(super) async fn run(
             walk.pass.fail(TRASH.to_owned(), error);
         }
     }
-    let mut frames = vec![Frame::of(Waiting { shown: String::new(), directory, into })];
-    while let Some(mut frame) = frames.pop() {
-        if !frame.ended && frame.waiting.len() < WAITING_MAX {
-            if let Err(error) = walk.next_page(&mut frame).await {
-                walk.pass.fail(frame.shown.clone(), error);
-                (frame.ended, frame.whole) = (true, false);
-                walk.pass.reap()?;
-            }
-            frames.push(frame);
-            continue;
+    loop {
+        let (directory, into) = (Arc::clone(&directory), into.clone());
+        let top = Waiting { shown: String::new(), path: PathBuf::new(), directory, into };
+        let walked = walk.tree(top).await;
+        if !walk.pass.remove_last(walked).await? {
+            break;
         }
-        match frame.waiting.pop() {
-            Some(waiting) => {
-                frames.push(frame);
-                frames.push(Frame::of(waiting));
-            }
-            None => {
-                if let Err(error) = walk.remove_extra(&frame).await {
-                    walk.pass.fail(frame.shown.clone(), error);
-                }
-                walk.leave(frame).await;
-            }
-        }
-        walk.pass.reap()?;
     }
+    walk.leave(String::new(), into).await;
     let mut report = walk.pass.finish().await?;
     report.trash = walk.trash.and_then(|trash| trash.place());
     Ok(report)
 }
 
 impl Frame {
-    fn of(Waiting { shown, directory, into }: Waiting) -> Self {
+    fn of(Waiting { shown, path, directory, into }: Waiting) -> Self {
         let listing = Listing::of(Arc::clone(&directory), all_of_a_small_file(), false, PAGE);
         let waiting = Vec::new();
-        Self { shown, directory, listing, ended: false, whole: true, waiting, into }
+        Self { shown, path, directory, listing, ended: false, whole: true, waiting, into }
     }
 }
 
@@ -118,6 +106,36 @@ struct Pair {
 }
 
 impl Walk {
+    /// Fetches every difference below `top`, and schedules the removals.
+    async fn tree(&mut self, top: Waiting) -> Result<(), ClientError> {
+        let mut frames = vec![Frame::of(top)];
+        while let Some(mut frame) = frames.pop() {
+            if !frame.ended && frame.waiting.len() < WAITING_MAX {
+                if let Err(error) = self.next_page(&mut frame).await {
+                    self.pass.fail(frame.shown.clone(), error);
+                    (frame.ended, frame.whole) = (true, false);
+                    self.pass.reap()?;
+                }
+                frames.push(frame);
+                continue;
+            }
+            match frame.waiting.pop() {
+                Some(waiting) => {
+                    frames.push(frame);
+                    frames.push(Frame::of(waiting));
+                }
+                None => {
+                    if let Err(error) = self.find_extra(&frame).await {
+                        self.pass.fail(frame.shown.clone(), error);
+                    }
+                    self.leave(frame.shown, frame.into).await;
+                }
+            }
+            self.pass.reap()?;
+        }
+        Ok(())
+    }
+
     /// The directory that is to become like the remote one.
     async fn root(
         &mut self,
@@ -231,7 +249,7 @@ impl Walk {
         shown: String,
         same: Option<bool>,
     ) -> Result<Option<Waiting>, ClientError> {
-        let Pair { found, name, theirs, ours } = pair;
+        let Pair { found, mut name, theirs, ours } = pair;
         if found.is_closed() {
             self.pass.fail(shown, super::not_shared());
             return Ok(None);
@@ -243,13 +261,8 @@ impl Walk {
                 self.pass.fail(shown, in_the_way(ours));
                 return Ok(None);
             }
-            let (path, kind) = (shown.clone(), ours.kind);
-            let difference =
-                Difference { step: Step::Delete, path, kind, bytes: 0, is_newer: false };
-            let work = self.remove(frame, name.clone());
-            if !self.pass.settle_now(difference, work).await? {
-                return Ok(None);
-            }
+            let location = self.location(frame, name);
+            name = self.pass.removals.stage(&shown, ours.kind, location)?.as_str().into();
             verdict = Verdict::Missing;
         }
         let step = match verdict {
@@ -306,6 +319,7 @@ impl Walk {
         let directory = found.directory().cloned().ok_or(ClientError::Stopped)?;
         let attributes = self.pass.session.directory_attributes(found)?;
         let (apply, parent) = (self.pass.options.apply, frame.into.clone());
+        let path = frame.path.join(&name);
         let entered = async {
             let Some(parent) = parent else { return Ok(None) };
             if !apply && step == Some(Step::Add) {
@@ -335,28 +349,25 @@ impl Walk {
             }
             None => self.pass.report.unchanged += 1,
         }
-        Ok(Some(Waiting { shown, directory, into }))
+        Ok(Some(Waiting { shown, path, directory, into }))
     }
 
-    /// Removes what only the local directory has.
-    async fn remove_extra(&mut self, frame: &Frame) -> Result<(), ClientError> {
+    /// Schedules the removal of the names that only the local directory has.
+    async fn find_extra(&mut self, frame: &Frame) -> Result<(), ClientError> {
         let wanted = self.pass.options.delete && frame.whole;
-        let Some(into) = frame.into.clone().filter(|_| wanted) else { return Ok(()) };
-        if !self.pass.all_is_well().await? {
-            if self.has_extra(frame, &into).await? {
-                self.pass.keep_extra(&frame.shown);
-            }
-            return close(into).await;
-        }
+        let Some(into) = frame.into.as_ref().filter(|_| wanted) else { return Ok(()) };
+        // Downloads in flight would change the directory while it is read.
+        self.pass.all_is_well().await?;
         let mut names = into.dir.names()?;
         let (mut standing_names, mut removed) = (0, 0);
         loop {
-            let page: Vec<OsString> =
+            let mut page: Vec<OsString> =
                 names.by_ref().take(NAMES_AT_ONCE).collect::<Result<_, _>>()?;
             if page.is_empty() {
                 self.pass.report.note_emptied(&frame.shown, removed, standing_names);
-                return close(into).await;
+                return Ok(());
             }
+            page.retain(|name| !self.pass.removals.is_staged(&name.to_string_lossy()));
             standing_names += page.len();
             let extra = self.only_here(frame, page).await?;
             removed += extra.len();
@@ -368,10 +379,7 @@ impl Walk {
                     removed -= 1;
                     continue;
                 }
-                let (step, kind) = (Step::Delete, ours.kind);
-                let difference = Difference { step, path, kind, bytes: 0, is_newer: false };
-                let work = self.remove(frame, name);
-                self.pass.settle_now(difference, work).await?;
+                self.pass.remove_later(path, ours.kind, self.location(frame, name));
             }
         }
     }
@@ -398,40 +406,15 @@ impl Walk {
         Ok(extra)
     }
 
-    async fn has_extra(&self, frame: &Frame, into: &Filling) -> Result<bool, ClientError> {
-        let mut names = into.dir.names()?;
-        loop {
-            let page: Vec<OsString> =
-                names.by_ref().take(NAMES_AT_ONCE).collect::<Result<_, _>>()?;
-            if page.is_empty() {
-                return Ok(false);
-            }
-            if !self.only_here(frame, page).await?.is_empty() {
-                return Ok(true);
-            }
-        }
-    }
-
-    /// Moves something out of a local directory to the trash.
-    fn remove(
-        &self,
-        frame: &Frame,
-        name: OsString,
-    ) -> impl Future<Output = Result<(), ClientError>> + use<> {
-        let (into, trash, below) = (frame.into.clone(), self.trash.clone(), frame.shown.clone());
-        async move {
-            let (into, trash) = into.zip(trash).ok_or(ClientError::Stopped)?;
-            let dir = Arc::clone(&into.dir);
-            let removed = blocking(move || trash.take(&dir, &below, &name)).await;
-            close(into).await.and(removed)
-        }
+    fn location(&self, frame: &Frame, name: OsString) -> Location {
+        Location::Local { trash: self.trash.clone(), directory: frame.path.clone(), name }
     }
 
     /// Everything in a directory is done, or under way.
-    async fn leave(&mut self, frame: Frame) {
-        let Some(into) = frame.into else { return };
+    async fn leave(&mut self, shown: String, into: Option<Arc<Filling>>) {
+        let Some(into) = into else { return };
         if let Err(error) = close(into).await {
-            self.pass.fail(frame.shown, error);
+            self.pass.fail(shown, error);
         }
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use coffer_crypto::content::Mode;
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
+use coffer_model::op::Rejection;
 use futures_util::stream::{self, StreamExt};
 
 use crate::error::ClientError;
@@ -19,6 +20,7 @@ use crate::progress::Note;
 use crate::put_tree::{Job, Local, NAMES_AT_ONCE, open_source, read_names};
 use crate::resolve::{Place, attrs_and_head, nothing};
 use crate::session::{Session, Stat};
+use crate::sync::removals::{Location, join};
 use crate::sync::{
     COMPARED_AT_ONCE, Difference, Pass, ROOT, Step, SyncReport, Verdict, below, in_the_way,
     needs_reading, verdict,
@@ -30,8 +32,6 @@ use crate::verify::Listing;
 const NAMES_PAGE: usize = 1024;
 /// Remote names that are asked for at a time.
 const LIST_PAGE: u32 = 500;
-/// Names to be deleted that are held in memory.
-const EXTRA_MAX: usize = 100_000;
 
 /// A local directory that is being walked.
 struct Frame {
@@ -57,39 +57,16 @@ pub(super) async fn run(
     let options = PutTreeOptions::standard();
     let job = Arc::new(Job::new(&pass.session, &options, Arc::clone(&pass.progress)));
     let (root, fresh) = root(&mut pass, &job, remote, &stat_of(&found, None)).await?;
-    let mut walk = Walk { pass, job, device: found.dev(), extra: Vec::new() };
-    let mut frames = vec![Frame {
-        path: local.to_owned(),
-        shown: String::new(),
-        at: remote.clone(),
-        remote: root,
-        fresh,
-        names: None,
-    }];
-    while let Some(mut frame) = frames.pop() {
-        match walk.next_names(&mut frame).await {
-            Ok(Some(names)) => match walk.compare(&frame, names).await {
-                Ok(below) => {
-                    frames.push(frame);
-                    frames.extend(below.into_iter().rev());
-                }
-                Err(error) => walk.pass.fail(frame.shown, error),
-            },
-            Ok(None) => {
-                if let Err(error) = walk.find_extra(&frame).await {
-                    walk.pass.fail(frame.shown, error);
-                }
-            }
-            // What cannot be listed is not taken for empty: nothing there is deleted.
-            Err(error) => walk.pass.fail(frame.shown, error),
+    let mut walk = Walk { pass, job, device: found.dev() };
+    loop {
+        let (path, at) = (local.to_owned(), remote.clone());
+        let top =
+            Frame { path, shown: String::new(), at, remote: root.clone(), fresh, names: None };
+        let walked = walk.tree(top).await;
+        if !walk.pass.remove_last(walked).await? {
+            return walk.pass.finish().await;
         }
-        if walk.extra.len() >= EXTRA_MAX {
-            walk.remove_extra().await?;
-        }
-        walk.pass.reap()?;
     }
-    walk.remove_extra().await?;
-    walk.pass.finish().await
 }
 
 /// The directory that is to become like `local`, and whether it is new.
@@ -146,8 +123,6 @@ struct Walk {
     job: Arc<Job>,
     /// Where the top of the local tree is.
     device: u64,
-    /// What only the remote side has. It is deleted last: it may be the former place of what was moved.
-    extra: Vec<(String, RemotePath, Kind)>,
 }
 
 /// A local name beside the remote one, and what follows.
@@ -159,6 +134,31 @@ struct Pair {
 }
 
 impl Walk {
+    /// Stores every difference below `top`, and schedules the removals.
+    async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
+        let mut frames = vec![top];
+        while let Some(mut frame) = frames.pop() {
+            match self.next_names(&mut frame).await {
+                Ok(Some(names)) => match self.compare(&frame, names).await {
+                    Ok(below) => {
+                        frames.push(frame);
+                        frames.extend(below.into_iter().rev());
+                    }
+                    Err(error) => self.pass.fail(frame.shown, error),
+                },
+                Ok(None) => {
+                    if let Err(error) = self.find_extra(&frame).await {
+                        self.pass.fail(frame.shown, error);
+                    }
+                }
+                // What cannot be listed is not taken for empty: nothing there is deleted.
+                Err(error) => self.pass.fail(frame.shown, error),
+            }
+            self.pass.reap()?;
+        }
+        Ok(())
+    }
+
     /// The next names of a directory, in order; none at its end. Names that cannot be used are reported.
     async fn next_names(&mut self, frame: &mut Frame) -> Result<Option<Vec<Local>>, ClientError> {
         let (path, names) = (frame.path.clone(), frame.names.take());
@@ -254,7 +254,7 @@ impl Walk {
         same: Option<bool>,
     ) -> Result<Option<Frame>, ClientError> {
         let kind = pair.ours.kind;
-        if pair.existing.as_ref().is_some_and(Found::is_closed) {
+        if pair.existing.as_ref().is_some_and(|found| found.is_live() && found.is_closed()) {
             self.pass.fail(shown, super::not_shared());
             return Ok(None);
         }
@@ -263,26 +263,23 @@ impl Walk {
             self.pass.report.passed_over += 1;
             return Ok(None);
         }
-        let at = match frame.at.join(pair.local.name.clone()) {
-            Ok(at) => at,
-            Err(why) => {
-                let error = ClientError::invalid_name(pair.local.name.as_str(), why);
-                self.pass.fail(shown, error);
-                return Ok(None);
-            }
-        };
         let mut found = verdict(&pair.ours, pair.theirs.as_ref(), same);
-        let mut replaces = false;
         if let (Verdict::OtherKind, Some(theirs)) = (found, &pair.theirs) {
             if !self.pass.options.delete {
                 self.pass.fail(shown, in_the_way(theirs));
                 return Ok(None);
             }
-            if !self.clear(frame, &mut pair, &at, &shown).await? {
+            let location = Location::Remote { directory: frame.at.clone(), name: pair.local.name };
+            pair.local.name = self.pass.removals.stage(&shown, theirs.kind, location)?;
+            (pair.existing, pair.theirs, found) = (None, None, Verdict::Missing);
+        }
+        let at = match join(&frame.at, &pair.local.name) {
+            Ok(at) => at,
+            Err(error) => {
+                self.pass.fail(shown, error);
                 return Ok(None);
             }
-            (found, replaces) = (Verdict::Missing, true);
-        }
+        };
         let bytes = if kind == Kind::File { pair.ours.length } else { 0 };
         let step = match found {
             Verdict::Missing => Step::Add,
@@ -303,14 +300,10 @@ impl Walk {
         let job = Arc::clone(&self.job);
         if content {
             self.pass.progress.found(1, bytes);
-            let (parent, session) = (frame.remote.clone(), self.pass.session.clone());
+            let parent = frame.remote.clone();
             let work = async move {
                 let parent = parent.ok_or(ClientError::Stopped)?;
                 let put = job.put_one(&parent, &pair.local, pair.existing, &at.exact()).await;
-                if put.is_err() && replaces {
-                    // What could not be replaced stays.
-                    session.undelete(&at).await?;
-                }
                 put.map(|_| ())
             };
             self.pass.settle(difference, work).await?;
@@ -354,11 +347,21 @@ impl Walk {
         let former = pair.existing.as_ref().map(|tombstone| tombstone.hash);
         let work = async {
             let parent = frame.remote.as_ref().ok_or(ClientError::Stopped)?;
-            let (directory, op) =
-                session.new_directory(parent, &pair.local.name, former, mode, time);
-            let outcome = session.changes()?.apply(op).await?;
-            outcome.map_err(|rejection| ClientError::rejected(rejection, &path))?;
-            made = Some(directory);
+            if !session.must_resolve(parent, None) {
+                let (directory, op) =
+                    session.new_directory(parent, &pair.local.name, former, mode, time);
+                match session.changes()?.apply(op).await? {
+                    Ok(_) => {
+                        made = Some(directory);
+                        return Ok(());
+                    }
+                    Err(Rejection::AccessChanged | Rejection::KeysStale) => {}
+                    Err(rejection) => return Err(ClientError::rejected(rejection, &path)),
+                }
+            }
+            // This resolves the path again and rotates keys as needed.
+            session.mkdir_as(&at, false, (mode, time)).await?;
+            made = Some(session.directory(&at).await?);
             Ok(())
         };
         if !self.pass.settle_now(difference, work).await? {
@@ -366,56 +369,6 @@ impl Walk {
         }
         let (path, names) = (pair.local.path, None);
         Ok(Some(Frame { path, shown, at, remote: made, fresh: true, names }))
-    }
-
-    /// Removes what has the name but another kind. Whether the name is free now.
-    async fn clear(
-        &mut self,
-        frame: &Frame,
-        pair: &mut Pair,
-        at: &RemotePath,
-        shown: &str,
-    ) -> Result<bool, ClientError> {
-        let kind = pair.theirs.take().map_or(Kind::File, |theirs| theirs.kind);
-        let difference = Difference {
-            step: Step::Delete,
-            path: shown.to_owned(),
-            kind,
-            bytes: 0,
-            is_newer: false,
-        };
-        let session = self.pass.session.clone();
-        let removed = async { session.remove(at, true).await };
-        if !self.pass.settle_now(difference, removed).await? {
-            return Ok(false);
-        }
-        pair.existing = match &frame.remote {
-            Some(remote) if self.pass.options.apply => {
-                session.look_up(remote, &pair.local.name).await?
-            }
-            _ => None,
-        };
-        Ok(true)
-    }
-
-    /// Removes what only the remote side has, once everything else is done and has gone well.
-    async fn remove_extra(&mut self) -> Result<(), ClientError> {
-        let extra = std::mem::take(&mut self.extra);
-        if extra.is_empty() {
-            return Ok(());
-        }
-        if !self.pass.all_is_well().await? {
-            self.pass.keep_extra(ROOT);
-            return Ok(());
-        }
-        for (path, at, kind) in extra {
-            let difference =
-                Difference { step: Step::Delete, path, kind, bytes: 0, is_newer: false };
-            let session = self.pass.session.clone();
-            let work = async move { session.remove(&at, true).await };
-            self.pass.settle(difference, work).await?;
-        }
-        Ok(())
     }
 
     /// Notes what only the remote directory has.
@@ -426,8 +379,9 @@ impl Walk {
         }
         let session = self.pass.session.clone();
         let mut listing = Listing::of(Arc::clone(remote), nothing(), false, LIST_PAGE);
-        let (mut names, before) = (0, self.extra.len());
-        while let Some(page) = listing.next_page_of_any(&session).await? {
+        let (mut names, mut removed) = (0, 0);
+        while let Some(mut page) = listing.next_page_of_any(&session).await? {
+            page.retain(|found| !self.pass.removals.is_staged(found.name.as_str()));
             let path = frame.path.clone();
             names += page.len();
             let mut extra = blocking(move || only_there(&path, page)).await?;
@@ -437,12 +391,13 @@ impl Walk {
                 if !self.pass.options.selection.takes(&frame.shown, name) {
                     continue;
                 }
-                let at = frame.at.join(found.name.clone());
-                let at = at.map_err(|why| ClientError::invalid_name(name, why))?;
-                self.extra.push((below(&frame.shown, name), at, found.kind()));
+                let location =
+                    Location::Remote { directory: frame.at.clone(), name: found.name.clone() };
+                self.pass.remove_later(below(&frame.shown, name), found.kind(), location);
+                removed += 1;
             }
         }
-        self.pass.report.note_emptied(&frame.shown, self.extra.len() - before, names);
+        self.pass.report.note_emptied(&frame.shown, removed, names);
         Ok(())
     }
 }

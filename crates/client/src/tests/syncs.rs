@@ -5,13 +5,18 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
+use coffer_model::object::Role;
 use coffer_proto::v1::answer::Answer;
+use tonic::Status;
 
+use super::sharing::{People, names};
 use super::trees::{plant, shape};
 use super::{World, noise, path};
 use crate::error::ClientError;
 use crate::options::{GetOptions, PutTreeOptions, SyncOptions};
 use crate::progress::{Progress, Silent};
+use crate::sharing::AccessChange;
+use crate::sync::removals::REMOVALS_MAX;
 use crate::sync::{Difference, Emptied, Step, SyncReport};
 
 /// Writes down what was told.
@@ -299,4 +304,136 @@ async fn a_trash_that_cannot_be_cleared_keeps_nobody_from_the_files() {
     let report = synced.unwrap();
     assert_eq!((report.added, report.failed), (1, 1), "{:?}", report.failures);
     assert_eq!(fs::read(local.join("file")).unwrap(), b"content");
+}
+
+/// Creates files that are large enough to be stored as chunks.
+fn write_files(root: &Path, files: &[&str]) {
+    for file in files {
+        let file = root.join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, noise(5000, 1)).unwrap();
+    }
+}
+
+/// The paths of all files in a tree.
+fn files(root: &Path) -> Vec<String> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(root).unwrap().map(Result::unwrap) {
+        let name = entry.file_name().into_string().unwrap();
+        if entry.path().is_dir() {
+            found.extend(files(&entry.path()).iter().map(|file| format!("{name}/{file}")));
+        } else {
+            found.push(name);
+        }
+    }
+    found.sort();
+    found
+}
+
+/// The files of a tree before and after a change. The moves cover both orders of visiting directories.
+const REPLACEMENTS: [(&[&str], &[&str]); 4] = [
+    (&["a/x"], &["a/x/inside"]),
+    (&["a/x/inside"], &["a/x"]),
+    (&["a/moved", "a/x", "z/x"], &["a/x", "z/moved", "z/x"]),
+    (&["a/x", "z/moved", "z/x"], &["a/moved", "a/x", "z/x"]),
+];
+
+/// Proves S29 of docs/semantics.md.
+#[tokio::test]
+async fn nothing_is_removed_before_its_replacement_is_stored() {
+    for (before, after) in REPLACEMENTS {
+        let world = World::new().await;
+        let (session, remote) = (&world.session, path("/ada/t"));
+        let (old, new) = (world.dir.path().join("old"), world.dir.path().join("new"));
+        write_files(&old, before);
+        write_files(&new, after);
+        for kept in before.iter().filter(|file| after.contains(file)) {
+            fs::remove_file(new.join(kept)).unwrap();
+            fs::hard_link(old.join(kept), new.join(kept)).unwrap();
+        }
+        let upload = async |from: &Path| {
+            session.sync_to_remote(from, &remote, &MIRROR, Arc::new(Silent)).await.unwrap()
+        };
+        let download = async |to: &Path| {
+            session.sync_to_local(&remote, to, &MIRROR, Arc::new(Silent)).await.unwrap()
+        };
+        upload(&old).await;
+        let names_before = names(session, "/ada/t/a").await;
+
+        let reject = || Some(Status::invalid_argument("rejected"));
+        *world.cluster.before_put.lock().unwrap() = Some(Box::new(reject));
+        let failed = upload(&new).await;
+        assert_eq!((failed.added, failed.deleted, failed.failed), (0, 0, 2), "{failed:?}");
+        assert_eq!(names(session, "/ada/t/a").await, names_before);
+        for file in before {
+            world.get(&format!("/ada/t/{file}")).await.unwrap();
+        }
+        *world.cluster.before_put.lock().unwrap() = None;
+        assert_eq!(upload(&new).await.deleted, 1);
+        assert_same(&world, &new).await;
+
+        *world.cluster.before_get.lock().unwrap() = Some(Box::new(reject));
+        let failed = download(&old).await;
+        assert_eq!((failed.added, failed.deleted, failed.failed), (0, 0, 2), "{failed:?}");
+        assert_eq!(files(&old), before);
+        assert_eq!(fs::read_dir(old.join("a")).unwrap().count(), names_before.len());
+        *world.cluster.before_get.lock().unwrap() = None;
+        assert_eq!(files(&download(&old).await.trash.unwrap()).len(), 1);
+        assert_eq!(shape(&old), shape(&new));
+    }
+}
+
+#[tokio::test]
+async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
+    let world = World::new().await;
+    let (session, remote) = (&world.session, path("/ada/t"));
+    let (source, copy) = (world.dir.path().join("source"), world.dir.path().join("copy"));
+    write_files(&source, &["a/kept"]);
+    let extra = || (0..=REMOVALS_MAX).map(|number| source.join(format!("a/{number}")));
+    extra().for_each(|file| fs::write(file, b"").unwrap());
+    let sync = async |options: SyncOptions| {
+        let up = session.sync_to_remote(&source, &remote, &options, Arc::new(Silent)).await;
+        let down = session.sync_to_local(&remote, &copy, &options, Arc::new(Silent)).await;
+        [up.unwrap(), down.unwrap()]
+            .map(|it| (it.deleted, it.unchanged, it.emptied.len(), it.failed))
+    };
+    sync(APPLY).await;
+    extra().for_each(|file| fs::remove_file(file).unwrap());
+    let expected = (u64::try_from(extra().count()).unwrap(), 1, 1, 0);
+    assert_eq!(sync(SyncOptions { delete: true, ..PLAN }).await[0], expected);
+    assert_eq!(sync(MIRROR).await, [expected; 2]);
+    assert_eq!(shape(&copy), shape(&source));
+}
+
+#[tokio::test]
+async fn a_sync_rotates_keys_that_a_revoked_user_knows() {
+    let people = People::new().await;
+    let (world, remote) = (&people.world, path("/ada/t"));
+    let (ada, local) = (&world.session, world.dir.path().join("local"));
+    people.join("bob").await;
+    write_files(&local, &["a/removed", "a/replaced"]);
+    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    people.give(ada, "/ada/t", "bob", Role::Reader).await;
+    people.take(ada, "/ada/t", "bob").await;
+    fs::remove_dir_all(local.join("a")).unwrap();
+    write_files(&local, &["a/new/deep/file", "a/replaced/file"]);
+    let report = ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    assert_eq!((report.deleted, report.failed), (2, 0), "{report:?}");
+    assert_same(world, &local).await;
+}
+
+#[tokio::test]
+async fn the_name_of_a_removed_restricted_folder_is_free() {
+    let people = People::new().await;
+    let (ada, bob) = (&people.world.session, people.join("bob").await);
+    let (local, closed) = (people.world.dir.path().join("local"), path("/ada/t/closed"));
+    ada.mkdir(&closed, true).await.unwrap();
+    people.give(ada, "/ada/t", "bob", Role::Writer).await;
+    ada.change_access(&closed, &AccessChange::Restrict(true)).await.unwrap();
+    ada.remove(&closed, true).await.unwrap();
+    write_files(&local, &["closed/file"]);
+    let report =
+        bob.sync_to_remote(&local, &path("/ada/t"), &APPLY, Arc::new(Silent)).await.unwrap();
+    assert_eq!((report.added, report.failed), (2, 0), "{report:?}");
+    assert_eq!(names(ada, "/ada/t/closed").await, ["file"]);
 }
