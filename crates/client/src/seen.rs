@@ -33,6 +33,7 @@ use crate::state_dir::{make_parent, read_if_there};
 const HEADS_MAX: usize = 16 * 1024;
 /// The marks are not written more often than this, except at the end.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
+const EPOCH_MARK: &str = "coffer/v1/client/vault";
 const FORMAT: u8 = 1;
 
 /// The marks of one user in one cluster.
@@ -204,15 +205,20 @@ impl Seen {
         revision: u64,
     ) -> Result<(), ClientError> {
         let check = |domain, value| {
-            // A file that is a vault has versions too.
-            let mark = Hash::of(domain, vault.as_bytes());
-            let mark = mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id));
-            self.check_head(mark, value, revision).map_err(|_| ClientError::RolledBack {
-                what: format!("an access list of epoch {epoch} that is known to be replaced"),
+            self.check_head(mark_of(domain, vault), value, revision).map_err(|_| {
+                ClientError::RolledBack {
+                    what: format!("an access list of epoch {epoch} that is known to be replaced"),
+                }
             })
         };
-        check("coffer/v1/client/vault", u64::from(epoch))?;
+        check(EPOCH_MARK, u64::from(epoch))?;
         check("coffer/v1/client/revocation", 2 * u64::from(epoch) + u64::from(is_revocation))
+    }
+
+    /// Whether this machine has seen that an inode had its own access list by `revision`. It never loses that list.
+    pub(crate) fn is_vault(&self, inode: InodeId, revision: u64) -> bool {
+        let mark = mark_of(EPOCH_MARK, inode);
+        self.lock().heads.get(&mark).is_some_and(|seen| seen.revision <= revision)
     }
 
     /// Remembers a version that stands at `revision`, or a later one.
@@ -308,6 +314,12 @@ fn open_lock(path: &Path) -> Result<File, ClientError> {
     make_parent(path)?;
     let lock = File::options().create(true).truncate(false).write(true).open(path);
     lock.map_err(|error| ClientError::local("open", path, error))
+}
+
+/// The key of a vault's mark. A file that is a vault has a mark for its versions too.
+fn mark_of(domain: &'static str, vault: InodeId) -> InodeId {
+    let mark = Hash::of(domain, vault.as_bytes());
+    mark.as_bytes().first_chunk().map_or(vault, |id| InodeId::from_bytes(*id))
 }
 
 #[cfg(test)]

@@ -290,15 +290,20 @@ impl Connection {
         context: Context<'_>,
     ) -> Result<(Arc<Vault>, Secret, bool), ClientError> {
         let EntryLeaf { inode, kind, .. } = *leaf;
+        let is_live = leaf.state == EntryState::Live;
+        let is_here = is_live && context.past.is_none();
         if !leaf.is_vault_root() {
+            // Such an entry holds the first key of the share, which every revoked member knows.
+            ensure(
+                !(is_here && self.seen.is_vault(inode, context.revision)),
+                "an entry from before its file was shared",
+            )?;
             let current = child_secret(&self.cluster, directory, leaf)?;
             let keys = self.with_previous_keys(inode, current, &entry.former_keys).await?;
             let is_exposed = directory.is_exposed || leaf.generation < directory.generation;
             let secret = keys_of(inode, kind, keys, &enclosing, is_exposed)?;
             return Ok((enclosing, secret, is_exposed));
         }
-        let is_live = leaf.state == EntryState::Live;
-        let is_here = is_live && context.past.is_none();
         let Some(answer) = &entry.vault else {
             let is_due =
                 is_live && context.past != Some(0) && enclosing.owner() == Some(self.principal);
