@@ -1,5 +1,6 @@
 //! Answers about the past: what a name has held, the versions of a file, the trash, and revisions by time.
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use coffer_model::id::{InodeId, NameTag};
@@ -125,6 +126,7 @@ impl Session {
         let is_start = (began.leaf.inode, &began.leaf.state, began.leaf.adopted_at)
             == (found.inode(), &found.entry.state, found.entry.adopted_at);
         ensure(is_start, "a history that begins with an unrelated change")?;
+        ensure(holding.ended.is_some() || newer.is_none(), "a name that holds two files at once")?;
         let mut ended = None;
         if let Some(leaf) = &holding.ended {
             let (end, gone) =
@@ -208,7 +210,8 @@ impl Session {
             }
             heads.push((head, proven.time(leaf, version.log_time_ms)?));
         }
-        Ok((heads, answer.next_page_token))
+        let is_complete = heads.last().is_some_and(|(oldest, _)| oldest.leaf.version == 1);
+        Ok((heads, if is_complete { String::new() } else { answer.next_page_token }))
     }
 
     /// One page of the trash below `directory`, which is at `path`.
@@ -218,6 +221,7 @@ impl Session {
         replaced: bool,
         (limit, after): (u32, Option<TrashCursor>),
     ) -> Result<(Vec<TrashItem>, Option<TrashCursor>), ClientError> {
+        let start = after;
         let after =
             after.map(|(since_ms, inode)| pb::TrashPlace { since_ms, inode: id_bytes(inode) });
         let query = Query::Trash(pb::TrashQuery {
@@ -243,7 +247,9 @@ impl Session {
         }
         let next =
             answer.next.map(|next| inode_id(&next.inode).map(|inode| (next.since_ms, inode)));
-        Ok((items, next.transpose()?))
+        let next = next.transpose()?;
+        ensure(advances(start, &items, next), "a page of the trash that repeats rows")?;
+        Ok((items, next))
     }
 
     /// None for a row inside a restricted folder that the user cannot open.
@@ -267,4 +273,13 @@ impl Session {
         let how = if how == How::Replaced { how } else { How::Removed };
         Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
     }
+}
+
+/// Whether the rows of a page are in order between its two cursors: newest first, then by inode.
+fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashCursor>) -> bool {
+    let order = |(since_ms, inode): TrashCursor| (Reverse(since_ms), inode);
+    let rows = items.iter().filter_map(|item| Some((item.deleted.unix_ms(), item.stat.inode?)));
+    // The cursor is the last row, or a later one that the server has left out.
+    let next = next.filter(|next| rows.clone().next_back() != Some(*next));
+    start.into_iter().chain(rows).chain(next).map(order).is_sorted_by(|one, other| one < other)
 }
