@@ -316,6 +316,19 @@ impl FakeCluster {
         self.state().chunks.retain(|id, _| !lose(id));
     }
 
+    /// The directory's state, for [`Self::restore`].
+    pub(crate) fn snapshot(&self) -> MemoryTables {
+        self.state().tables.clone()
+    }
+
+    /// Resets the directory. Chunks stay.
+    pub(crate) fn restore(&self, tables: &MemoryTables) {
+        let mut state = self.state();
+        if state.tables != *tables {
+            state.tables = tables.clone();
+        }
+    }
+
     pub(crate) fn chunk_count(&self) -> usize {
         self.state().chunks.len()
     }
@@ -762,12 +775,12 @@ impl FakeCluster {
                     self.snapshots_lost.store(lost - 1, Ordering::Relaxed);
                     return Err(status(Code::Aborted, "SNAPSHOT_GONE", "list again", &[]));
                 }
-                let revision: u64 = revision.parse().unwrap();
-                (state.snapshots[&revision].clone(), Some(tag.parse::<NameTag>().unwrap()))
+                let tables = revision.parse().ok().and_then(|it| state.snapshots.get(&it));
+                let page = tables.cloned().zip(tag.parse::<NameTag>().ok().map(Some));
+                page.ok_or_else(|| Status::invalid_argument("invalid page token"))?
             }
         };
         let revision = query::revision(&tables).unwrap();
-        state.snapshots.insert(revision, tables.clone());
         let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock().unwrap());
         let (who, directory, want) =
             (caller.principal, inode(&request.directory), want(request.want));
@@ -803,6 +816,7 @@ impl FakeCluster {
             next_page_token: next.map_or(String::new(), |tag| format!("{revision}.{tag}")),
             at: request.at,
         };
+        state.snapshots.insert(revision, tables);
         Ok(tampered(&self.on_list, answer))
     }
 
@@ -861,23 +875,23 @@ impl FakeCluster {
         tampered(&self.on_put, pb::PutChunksResponse { stored })
     }
 
-    fn get_now(&self, request: pb::GetChunksRequest) -> pb::GetChunksResponse {
+    fn get_now(&self, request: pb::GetChunksRequest) -> Option<pb::GetChunksResponse> {
         self.called("get_chunks");
         let (bytes, _): (Vec<u8>, coffer_model::signing::Signature) =
-            decode("ticket", &request.ticket).unwrap();
-        let ticket: Ticket = decode("ticket", &bytes).unwrap();
+            decode("ticket", &request.ticket).ok()?;
+        let ticket: Ticket = decode("ticket", &bytes).ok()?;
         let fetched = request
             .chunk_ids
             .into_iter()
             .map(|chunk_id| {
                 self.called("get_chunk");
                 let id = ChunkId::try_from(&chunk_id[..]).unwrap();
-                ticket.allows_read(&id).unwrap();
+                ticket.allows_read(&id).ok()?;
                 let data = self.state().chunks.get(&id).cloned().unwrap_or_default();
-                pb::Fetched { chunk_id, data }
+                Some(pb::Fetched { chunk_id, data })
             })
-            .collect();
-        tampered(&self.on_get, pb::GetChunksResponse { fetched })
+            .collect::<Option<_>>()?;
+        Some(tampered(&self.on_get, pb::GetChunksResponse { fetched }))
     }
 
     fn renew_now(&self, request: pb::RenewReceiptsRequest) -> pb::RenewReceiptsResponse {
@@ -1034,7 +1048,9 @@ impl Transport for FakeCluster {
         request: pb::GetChunksRequest,
     ) -> Answer<'a, pb::GetChunksResponse> {
         let refusal = self.before_get.lock().unwrap().as_mut().and_then(|hook| hook());
-        ready(refusal.map_or_else(|| Ok(self.get_now(request)), Err))
+        let get =
+            || self.get_now(request).ok_or_else(|| Status::permission_denied("invalid ticket"));
+        ready(refusal.map_or_else(get, Err))
     }
 
     fn renew_receipts<'a>(

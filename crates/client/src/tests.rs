@@ -32,6 +32,7 @@ mod appends;
 mod attacks;
 mod combined;
 mod everyday;
+mod fields;
 mod groups;
 mod history;
 mod messages;

@@ -1,0 +1,233 @@
+//! The state from which every run starts.
+//!
+//! `/ada/work` and `/team/work` have the same content and history. Bob administers the first as a guest, Cy the second as a member
+//! of the group, and Dan, who has replaced his keys, writes in both. Eve has been revoked from both and from the group, and shares
+//! `/eve/work` with the others.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+
+use coffer_crypto::session::SessionSecrets;
+use coffer_metadata_core::MemoryTables;
+use coffer_model::id::{InodeId, WriteId};
+use coffer_model::name::UserName;
+use coffer_model::object::Role;
+use tempfile::TempDir;
+
+use super::gateway::Gateway;
+use super::keys::Keys;
+use super::operations::PUBLISH;
+use crate::groups::GroupChange;
+use crate::messages::Outgoing;
+use crate::options::PutOptions;
+use crate::progress::Silent;
+use crate::session::Session;
+use crate::sharing::AccessChange;
+use crate::state::SessionState;
+use crate::state_dir::StateDir;
+use crate::testing::{FakeCluster, START_MS};
+use crate::tests::{noise, path};
+
+/// A user, and the folder that they work in.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Actor {
+    pub(super) user: &'static str,
+    pub(super) root: &'static str,
+    /// Whether the machine has seen the current keys and versions.
+    pub(super) remembers: bool,
+}
+
+pub(super) const OWNER: Actor = Actor { user: "ada", root: "/ada/work", remembers: true };
+pub(super) const GUEST: Actor = Actor { user: "bob", ..OWNER };
+pub(super) const MEMBER: Actor = Actor { user: "cy", root: "/team/work", remembers: true };
+
+/// A time after the folders were shared, and before Eve was revoked.
+pub(super) const EARLIER_MS: u64 = START_MS + 1500;
+
+pub(super) struct Fixture {
+    pub(super) cluster: Arc<FakeCluster>,
+    pub(super) gateway: Arc<Gateway>,
+    pub(super) keys: Keys,
+    pub(super) states: BTreeMap<&'static str, SessionState>,
+    pub(super) dir: TempDir,
+    /// The cluster before anything was shared, before Eve was revoked, and now.
+    pub(super) unshared: MemoryTables,
+    pub(super) earlier: MemoryTables,
+    pub(super) present: MemoryTables,
+}
+
+impl Fixture {
+    pub(super) async fn new() -> Self {
+        let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
+        let (gateway, keys) = (Gateway::honest(&cluster), Keys::new(cluster.cluster));
+        let (states, unshared, earlier, present) = Default::default();
+        let mut it = Self { cluster, gateway, keys, states, dir, unshared, earlier, present };
+        let (nowhere, mut users) = (StateDir::nowhere(), BTreeMap::new());
+        for user in ["ada", "bob", "cy", "dan", "eve", "fay"] {
+            users.insert(user, it.cluster.register(user).await);
+            it.add_user(user, it.cluster.login_state(&users[user], &nowhere).await);
+        }
+        Box::pin(it.create_and_share()).await;
+        it.earlier = it.cluster.snapshot();
+        it.keys.prepare(&it.gateway.log.lock().unwrap().submitted);
+        it.cluster.tick(START_MS + 2000);
+        let dan = it.cluster.renew(users.remove("dan").unwrap(), &nowhere).await;
+        it.add_user("dan", it.cluster.login_state(&dan, &nowhere).await);
+        Box::pin(it.revoke_and_edit()).await;
+        fs::create_dir_all(it.dir.path().join("source/new")).unwrap();
+        fs::write(it.dir.path().join("source/new/file"), b"local").unwrap();
+        Box::pin(it.freeze()).await;
+        it
+    }
+
+    async fn create_and_share(&mut self) {
+        self.session("ada").create_group(&name("team"), None).await.unwrap();
+        for (user, is_admin) in [("cy", true), ("eve", false), ("fay", false)] {
+            let add = GroupChange::Add { user: name(user), is_admin };
+            self.session("ada").change_group(&name("team"), &add).await.unwrap();
+        }
+        for (user, root) in [("ada", OWNER.root), ("ada", MEMBER.root), ("eve", "/eve/work")] {
+            for file in ["file", "dir/inner", "dir/gone", "sub/inner"] {
+                self.put(user, &format!("{root}/{file}"), format!("{root}/{file}").as_bytes())
+                    .await;
+            }
+        }
+        self.put("ada", "/ada/note", b"note").await;
+        self.put("ada", "/ada/club/file", b"club").await;
+        self.unshared = self.cluster.snapshot();
+        self.share("ada", OWNER.root, give("bob", Role::Admin)).await;
+        self.share("ada", "/ada/note", give("bob", Role::Writer)).await;
+        // Only the server knows that this file's key needs rotation once Dan has replaced his keys.
+        self.share("ada", "/ada/note", give("dan", Role::Reader)).await;
+        self.share("ada", "/ada/club", give("team", Role::Writer)).await;
+        for Actor { user, root, .. } in [GUEST, MEMBER] {
+            self.share(user, root, give("dan", Role::Writer)).await;
+            self.share(user, root, give("eve", Role::Writer)).await;
+            self.share(user, &format!("{root}/sub"), give("fay", Role::Admin)).await;
+            self.put("eve", &format!("{root}/file"), &noise(5000, 1)).await;
+        }
+        for user in ["ada", "bob", "cy"] {
+            self.share("eve", "/eve/work", give(user, Role::Admin)).await;
+        }
+        self.cluster.tick(START_MS + 1000);
+    }
+
+    async fn revoke_and_edit(&self) {
+        let remove = GroupChange::Remove { user: name("eve") };
+        self.session("cy").change_group(&name("team"), &remove).await.unwrap();
+        for Actor { user, root, .. } in [GUEST, MEMBER] {
+            let at = |below: &str| path(&format!("{root}/{below}"));
+            self.share(user, root, take("eve")).await;
+            self.session(user).put_bytes(b"named", &at("file"), &named_put()).await.unwrap();
+            self.put("dan", &format!("{root}/file"), &noise(5000, 2)).await;
+            // The key of `dir` stays as it is, so the next write there has to rotate it.
+            self.session("dan").remove(&at("dir/gone"), false).await.unwrap();
+            // More than one page of the trash, and of a name's history.
+            for content in [b"1", b"2", b"3"] {
+                self.put(user, &format!("{root}/old"), content).await;
+                self.session(user).remove(&at("old"), false).await.unwrap();
+            }
+        }
+    }
+
+    /// Messages and publications are shares, which would slow down every other run.
+    pub(super) async fn add_messages(&mut self) {
+        for to in ["bob", "team"] {
+            self.session("fay").send(&name(to), Outgoing::Text("hello"), &Silent).await.unwrap();
+        }
+        self.session("ada").publish(&path("/ada/note"), &PUBLISH, &Silent).await.unwrap();
+        self.freeze().await;
+    }
+
+    /// Makes the current state the one from which runs start, and shows it to the actors' machines.
+    pub(super) async fn freeze(&mut self) {
+        for Actor { user, root, .. } in [OWNER, GUEST, MEMBER] {
+            let session = self.session(user);
+            session.list(&path(root), false).await.unwrap();
+            session.shared().await.unwrap();
+            for other in ["ada", "bob", "cy", "dan", "eve", "fay", "team"] {
+                session.fingerprint(&name(other)).await.unwrap();
+            }
+            session.save_marks().await.unwrap();
+        }
+        self.keys.prepare(&self.gateway.log.lock().unwrap().submitted);
+        self.present = self.cluster.snapshot();
+    }
+
+    fn add_user(&mut self, user: &'static str, state: SessionState) {
+        self.keys.add_user(duplicate(&state));
+        self.states.insert(user, state);
+    }
+
+    /// A session for preparing the state.
+    pub(super) fn session(&self, user: &str) -> Session {
+        self.connect(user, &self.gateway, &StateDir::at(self.dir.path().join(user)))
+    }
+
+    pub(super) fn connect(&self, user: &str, gateway: &Arc<Gateway>, dir: &StateDir) -> Session {
+        Session::resume_over(gateway.clone(), duplicate(&self.states[user]), dir).unwrap()
+    }
+
+    /// A copy of what the actor's machine remembers.
+    pub(super) fn machine(&self, actor: Actor, to: &Path) -> StateDir {
+        if !actor.remembers {
+            return StateDir::nowhere();
+        }
+        let of_user = |dir: &Path| {
+            StateDir::at(dir).of_user(&self.cluster.cluster, &name(actor.user)).unwrap()
+        };
+        let copy = of_user(to);
+        fs::create_dir_all(&copy).unwrap();
+        for file in fs::read_dir(of_user(&self.dir.path().join(actor.user))).unwrap().flatten() {
+            if file.path().is_file() {
+                fs::copy(file.path(), copy.join(file.file_name())).unwrap();
+            }
+        }
+        StateDir::at(to)
+    }
+
+    pub(super) async fn put(&self, user: &str, to: &str, content: &[u8]) {
+        let (session, to) = (self.session(user), path(to));
+        session.mkdir(&to.split().unwrap().0, true).await.unwrap();
+        session.put_bytes(content, &to, &PutOptions::standard()).await.unwrap();
+    }
+
+    pub(super) async fn share(&self, user: &str, what: &str, change: AccessChange) {
+        self.session(user).change_access(&path(what), &change).await.unwrap();
+    }
+
+    pub(super) async fn inode(&self, of: &str) -> InodeId {
+        self.cluster.restore(&self.present);
+        let session = self.connect("ada", &self.gateway, &StateDir::nowhere());
+        session.stat(&path(of)).await.unwrap().inode.unwrap()
+    }
+}
+
+fn duplicate(state: &SessionState) -> SessionState {
+    SessionState {
+        pinned: state.pinned.clone(),
+        name: state.name.clone(),
+        certificate: state.certificate.clone(),
+        vault: state.vault.clone(),
+        secrets: SessionSecrets::from_secret_bytes(&state.secrets.to_secret_bytes()).unwrap(),
+        ..*state
+    }
+}
+
+pub(super) fn name(user: &str) -> UserName {
+    user.parse().unwrap()
+}
+
+pub(super) fn give(user: &str, role: Role) -> AccessChange {
+    AccessChange::Give { user: name(user), role, until: None }
+}
+
+pub(super) fn take(user: &str) -> AccessChange {
+    AccessChange::Take { user: name(user) }
+}
+
+pub(super) fn named_put() -> PutOptions {
+    PutOptions { write_id: Some(WriteId::from_bytes([7; 16])), ..PutOptions::standard() }
+}
