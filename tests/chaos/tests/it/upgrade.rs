@@ -151,12 +151,12 @@ fn check_history(cluster: &Cluster) {
             assert_eq!(found, format!("{content} {name}"), "version {number}");
         }
     }
-    // Version 1 is still what the previous build calls so; what was there before has its revision.
-    assert_eq!(dave(&["cat", "--version", "1", "/dave/replaced"]), "second written-over");
+    // Version numbers continue when another file is renamed over a name.
+    assert_eq!(dave(&["cat", "--version", "3", "/dave/replaced"]), "second written-over");
     let versions: Value =
         serde_json::from_str(&dave(&["--json", "versions", "/dave/replaced"])).unwrap();
     let oldest = versions.as_array().unwrap().last().unwrap();
-    assert_eq!(oldest["version"], 0, "{versions}");
+    assert_eq!(oldest["version"], 1, "{versions}");
     let revision = format!("@{}", oldest["revision"]);
     dave(&["restore", "--version", &revision, "/dave/replaced"]);
     assert_eq!(dave(&["cat", "/dave/replaced"]), "first replaced");
@@ -167,12 +167,12 @@ fn roll(order: &[&str]) {
     let previous = previous_core_version();
     let mut cluster = Cluster::start_of(Build::Previous).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    leave_history(&cluster);
     let mut files = with_clients(&cluster, "before", progress);
     wait_for("the state machine's version to be that of the previous build", || {
         Ok((core_version(&cluster) == previous).then_some(()))
     })
     .unwrap();
+    leave_history(&cluster);
     files.extend(with_clients(&cluster, "during", |done| {
         let mut old_members = order.iter().filter(|name| name.starts_with("metadata")).count();
         let replace = |name: &str, build| {
