@@ -167,10 +167,12 @@ impl Comparison<'_> {
                 .await;
         for (mut item, current) in missing.into_iter().zip(found) {
             let is_inside = |current: &Current| {
-                current
-                    .live_in
-                    .as_ref()
-                    .is_none_or(|above| above.iter().any(|it| self.plan.roots.contains(it)))
+                // A subdirectory may have taken the place of the directory itself.
+                item.path != self.tally.root && self.plan.roots.contains(&current.found.inode())
+                    || current
+                        .live_in
+                        .as_ref()
+                        .is_none_or(|above| above.iter().any(|it| self.plan.roots.contains(it)))
             };
             let Current { found, live_in, .. } = match current {
                 Ok(current) if is_inside(&current) => current,
@@ -178,6 +180,10 @@ impl Comparison<'_> {
                     let what =
                         "it was moved out of the directory, and stays where it is".to_owned();
                     self.tally.leave_alone(&item.path, ClientError::Invalid { what });
+                    if item.path == self.tally.root {
+                        // Nothing is restored, so the directory that has the path now stays.
+                        self.plan.extra.clear();
+                    }
                     continue;
                 }
                 Err(error) => {
