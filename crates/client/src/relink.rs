@@ -134,15 +134,21 @@ impl Session {
         } else {
             Vec::new()
         };
+        let mut reparented = Vec::new();
+        for (_, share) in &shares {
+            if (crosses || share.vault.has_new_parent()) && self.is_in_place(share).await? {
+                reparented.push(share);
+            }
+        }
         let effects = self.effects(source, target, &shares).await?;
         ops.push(self.link_op(source, target.located, expected)?);
         if let Err(rejection) = self.apply_guarded(ops).await? {
             return Ok(Err(rejection));
         }
-        for (path, share) in &shares {
-            if crosses {
-                self.reparent(share, from, into).await?;
-            }
+        for share in reparented {
+            self.reparent(share, from, into).await?;
+        }
+        for (path, _) in &shares {
             deferred(self.place_rotated(path, nothing()).await)?;
         }
         if !shares.is_empty() {

@@ -225,7 +225,8 @@ impl Session {
         self.after_rotation(outcome, &found.vault, path)
     }
 
-    /// Rotates a share that the user has just taken from directly inside `from` to inside `into`.
+    /// Rotates a share that the user has just taken from directly inside `from` to inside `into`. The caller has verified that it
+    /// belonged in `from`.
     pub(crate) async fn reparent(
         &self,
         share: &Found,
@@ -233,10 +234,7 @@ impl Session {
         into: &Arc<Vault>,
     ) -> Result<(), ClientError> {
         let parent = share.vault.counting().nth(1).map(Vault::inode);
-        if parent == Some(from.inode())
-            && !share.vault.has_new_parent()
-            && self.may_write(&share.vault)
-        {
+        if parent == Some(from.inode()) && self.may_write(&share.vault) {
             deferred(self.rekey(&share.vault, &share.secret, Some(into)).await)?;
         }
         Ok(())

@@ -280,7 +280,9 @@ impl Session {
             return Ok(());
         };
         for (path, share) in &list.nested {
-            self.reparent(share, &list.vault, &vault).await?;
+            if !share.vault.has_new_parent() {
+                self.reparent(share, &list.vault, &vault).await?;
+            }
             deferred(self.place_rotated(path, nothing()).await)?;
         }
         Ok(())

@@ -65,16 +65,11 @@ impl Session {
     ) -> Result<Vec<InodeId>, ClientError> {
         let mut vaults = Vec::new();
         for share in self.shares_of(user).await? {
-            if share.vault.home() != vault.home() {
-                continue;
-            }
-            // The path to a share that the admin can open starts below the restricted folder, so trace its outermost list.
-            let lists = self.connection().lists_at(share.vault.inode(), vault.home()).await?;
-            let outermost = lists.counting().last().map_or(lists.inode(), Vault::inode);
-            if lists.counting().any(|list| list.inode() == inode)
-                || self.trace(outermost).await?.inodes.contains(&inode)
+            let share = &share.vault;
+            if share.home() == vault.home()
+                && self.is_within(share.inode(), share.home(), inode).await?
             {
-                vaults.push(share.vault.inode());
+                vaults.push(share.inode());
             }
         }
         Ok(vaults)

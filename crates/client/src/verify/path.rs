@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use coffer_model::id::{InodeId, NameTag};
+use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::name::RemotePath;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
 use coffer_proto::v1 as pb;
@@ -27,6 +27,8 @@ pub(crate) struct Traced {
     /// The last entry and its directory; none for the root of a home or share.
     pub(crate) entry: Option<(Arc<Directory>, Found)>,
     pub(crate) secret: Secret,
+    /// Who signed the entries since the root of the enclosing vault.
+    authors: Vec<PrincipalId>,
     is_linked: bool,
     is_live: bool,
 }
@@ -105,6 +107,7 @@ impl Session {
             inodes: vec![root],
             entry: None,
             secret,
+            authors: Vec::new(),
             is_linked: false,
             is_live: false,
         };
@@ -119,6 +122,10 @@ impl Session {
                 Context { past: None, ..self.context(&reading.proven, reading.revision, want) };
             let found = self.connection().open_found(&directory, step, context).await?;
             traced.path = join(&traced.path, &found.name)?;
+            if directory.inode == directory.vault.inode() {
+                traced.authors.clear();
+            }
+            traced.authors.push(found.author);
             traced.inodes.push(found.inode());
             traced.secret = found.secret.clone();
             traced.entry = Some((directory, found));
@@ -185,6 +192,43 @@ impl Session {
             name,
             live_in: answer.is_live.then_some(above),
         })
+    }
+
+    /// Whether an inode in `home` is `directory` or below it. Behind a restricted folder, that is the server's word.
+    pub(crate) async fn is_within(
+        &self,
+        inode: InodeId,
+        home: InodeId,
+        directory: InodeId,
+    ) -> Result<bool, ClientError> {
+        let inodes = self.trace(inode).await?.inodes;
+        if inodes.contains(&directory) || inodes.contains(&home) {
+            return Ok(inodes.contains(&directory));
+        }
+        let query = Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) });
+        match self.questions().ask(query).await?.answers.pop() {
+            Some(Answer::Whereabouts(answer)) => Ok(answer.above.contains(&id_bytes(directory))),
+            _ => Err(wrong_answer()),
+        }
+    }
+
+    /// Whether the share `found` is verified to belong in the vault where it was found.
+    pub(crate) async fn is_in_place(&self, found: &Found) -> Result<bool, ClientError> {
+        if !found.vault.has_new_parent() {
+            return Ok(true);
+        }
+        let checked = async {
+            let traced = self.trace(found.inode()).await?;
+            let above = found.vault.above().map(|above| above.hash());
+            self.connection().check_new_parent(&found.vault, &traced.authors).await?;
+            Ok(traced.entry.is_some_and(|(parent, entry)| {
+                entry.hash == found.hash && Some(parent.vault.hash()) == above
+            }))
+        };
+        match checked.await {
+            Err(ClientError::Denied { .. } | ClientError::OtherRelease) => Ok(false),
+            checked => checked,
+        }
     }
 
     /// The shares inside a directory that the user can reach from it, outermost first. A server can omit some.
