@@ -146,8 +146,36 @@ impl Session {
                 *directory = Box::pin(self.reopen(directory, error)).await?;
                 self.connection().open_found(directory, entry, context).await.map_err(withheld_key)
             }
+            Ok(found) if self.reopen_for_share(directory, &found, context).await? => {
+                self.connection().open_found(directory, entry, context).await
+            }
             found => found,
         }
+    }
+
+    /// A share in a past listing may be encrypted to a vault that was created around it later. Reopens `directory` if `found` is closed
+    /// for want of its parent's key, and returns whether it did.
+    pub(super) async fn reopen_for_share(
+        &self,
+        directory: &mut Arc<Directory>,
+        found: &Found,
+        context: Context<'_>,
+    ) -> Result<bool, ClientError> {
+        if context.past.is_none()
+            || !found.is_closed()
+            || found.vault.inode() != found.inode()
+            || !found.vault.has_new_parent()
+        {
+            return Ok(false);
+        }
+        match Box::pin(self.reopen(directory, ClientError::Conflict { what: "a key".to_owned() }))
+            .await
+        {
+            Ok(current) => *directory = current,
+            Err(ClientError::Denied { .. } | ClientError::Conflict { .. }) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        Ok(true)
     }
 
     /// The current state of a directory, if a move or a rotation could explain `error`. The caller verifies the same answer again.

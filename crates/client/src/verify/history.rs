@@ -81,16 +81,23 @@ impl Session {
             };
             for holding in &answer.holdings {
                 let newer = all.last().map(|newer| newer.began);
-                let (held, place) =
-                    match self.open_holding(&directory, holding, context, newer).await {
-                        Err(error) => {
-                            directory = Box::pin(self.reopen(&directory, error)).await?;
-                            self.open_holding(&directory, holding, context, newer)
-                                .await
-                                .map_err(withheld_key)?
-                        }
-                        held => held?,
-                    };
+                let (held, place) = match self
+                    .open_holding(&directory, holding, context, newer)
+                    .await
+                {
+                    Err(error) => {
+                        directory = Box::pin(self.reopen(&directory, error)).await?;
+                        self.open_holding(&directory, holding, context, newer)
+                            .await
+                            .map_err(withheld_key)?
+                    }
+                    Ok((held, _))
+                        if self.reopen_for_share(&mut directory, &held.found, context).await? =>
+                    {
+                        self.open_holding(&directory, holding, context, newer).await?
+                    }
+                    held => held?,
+                };
                 if newer.is_some_and(|newer| newer < held.began) {
                     return Err(ClientError::tampered("a history out of order"));
                 }
