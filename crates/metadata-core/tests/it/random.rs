@@ -846,7 +846,15 @@ impl Run {
         if self.world.history {
             match case.op {
                 Op::Undelete { .. } => return false,
-                Op::Commit { head, .. } if head.change.leaf.restored > 0 => return false,
+                // Only a restore that brings no new payload or attributes is exempt.
+                Op::Commit { head, attrs: None }
+                    if self.world.things[&head.change.key].versions.iter().any(|it| {
+                        (it.leaf.version, it.leaf.payload)
+                            == (head.change.leaf.restored, head.change.leaf.payload)
+                    }) =>
+                {
+                    return false;
+                }
                 Op::Rename { .. } | Op::SetAttrs { .. } => quota *= 2,
                 _ => {}
             }

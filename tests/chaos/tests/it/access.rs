@@ -359,7 +359,7 @@ fn the_permissions_api_tells_who_has_access_and_why() {
 
         let past = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1));
         for (path, user, role, until, expected) in [
-            (plan, "nobody", Reader, None, "FILE_NOT_FOUND"),
+            (plan, "nobody", Reader, None, "USER_UNKNOWN"),
             (plan, "No Name", Reader, None, "NAME_INVALID"),
             (plan, "bob", pb::AccessRole::Unspecified, None, "ARGUMENT_INVALID"),
             (plan, "bob", Reader, past, "ARGUMENT_INVALID"),

@@ -125,6 +125,8 @@ fn every_kind_of_change_is_written_down() {
     alice(&["unshare", "/alice/team", "bob"]);
     alice(&["put", note, "/alice/team/part/c"]);
     alice(&["group", "create", "authors"]);
+    alice(&["group", "add", "authors", "bob"]);
+    cluster.coffer("bob", &["group", "leave", "authors"]).unwrap();
     alice(&["passwd", "--new-password-file", password]);
     let log_in = ["login", "alice", "--password-file", password];
     alice(&log_in);
@@ -164,7 +166,7 @@ fn every_kind_of_change_is_written_down() {
     let shared = json(&cluster, "bob", &["--all", "--admin", &admin, "--action", "share"]);
     let people: Vec<usize> =
         shared.iter().map(|row| row["people"].as_array().unwrap().len()).collect();
-    assert_eq!(people, [2, 1, 2], "bob came and went, and everybody came");
+    assert_eq!(people, [2, 1, 2, 2], "bob came, went and joined a group, and everybody came");
 }
 
 /// Goal: a question that can have no answer, and an answer that is not whole, are told from one that found nothing; and no file is

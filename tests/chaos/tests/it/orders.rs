@@ -116,13 +116,12 @@ fn quotas_and_suspensions_name_the_group_they_affect() {
     let file = tree.join("large");
     std::fs::write(&file, noise(1, 2 << 20)).unwrap();
     let put = ["put", file.to_str().unwrap(), "/team/open/large"];
-    for args in [put.as_slice(), &["put", "-r", tree.to_str().unwrap(), "/team/tree"]] {
-        let (code, said) = refused(&cluster, "bob", args);
-        assert!(
-            code == Some(6) && said.contains("group team") && said.contains("of 1 MiB"),
-            "{said}"
-        );
-    }
+    let (code, said) = refused(&cluster, "bob", &put);
+    assert!(code == Some(6) && said.contains("group team") && said.contains("of 1 MiB"), "{said}");
+    // A tree whose last file does not fit is a partial result.
+    let (code, said) =
+        refused(&cluster, "bob", &["put", "-r", tree.to_str().unwrap(), "/team/tree"]);
+    assert!(code == Some(14) && said.contains("quota") && !said.contains("of 5 MiB"), "{said}");
     let (code, said) = refused(&cluster, "carol", &put);
     assert!(code == Some(6) && said.contains("quota of team") && !said.contains("MiB"), "{said}");
 
