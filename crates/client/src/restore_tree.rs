@@ -150,6 +150,9 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
         .chunk_by(|one, other| one.path.names().len() == other.path.names().len())
         .collect();
     for batch in levels.into_iter().flat_map(|level| level.chunks(IN_FLIGHT)).collect::<Vec<_>>() {
+        let (skipped, batch): (Vec<&Missing>, Vec<&Missing>) =
+            batch.iter().partition(|item| is_below(&failed, &item.path));
+        skipped.into_iter().for_each(|item| tally.keep(item));
         let work = batch.iter().map(|item| {
             let displaced = extra
                 .get(&item.path.exact())
@@ -163,13 +166,16 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
                 tally.report.access.extend(effects);
                 tally.report.access.truncate(FAILURES_MAX);
             } else {
-                failed.insert(item.then.inode());
+                failed.insert(item.path.exact());
                 tally.keep(item);
             }
         }
     }
-    let changed: Vec<&Changed> =
-        plan.changed.iter().filter(|item| !failed.contains(&item.then.inode())).collect();
+    let changed: Vec<&Changed> = plan
+        .changed
+        .iter()
+        .filter(|item| !failed.contains(&item.path.exact()) && !is_below(&failed, &item.path))
+        .collect();
     for batch in changed.chunks(IN_FLIGHT) {
         let work = batch.iter().map(|item| apply::revert(session, item).boxed());
         for (item, result) in batch.iter().zip(join_all(work).await) {
@@ -177,7 +183,9 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
         }
     }
     let is_incomplete = tally.is_incomplete;
-    for batch in plan.extra.chunks(IN_FLIGHT) {
+    let extra: Vec<&Extra> =
+        plan.extra.iter().filter(|item| !is_below(&failed, &item.path)).collect();
+    for batch in extra.chunks(IN_FLIGHT) {
         let work = batch.iter().map(|item| {
             let is_kept = is_incomplete || tally.kept.contains(&item.found.inode());
             apply::remove(session, item, &linked, is_kept).boxed()
@@ -187,6 +195,12 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
         }
     }
     Ok(())
+}
+
+/// Whether a path is inside a directory that could not be restored. That failure stands for everything in it.
+fn is_below(failed: &HashSet<String>, path: &RemotePath) -> bool {
+    !failed.is_empty()
+        && path.prefixes().any(|above| above != *path && failed.contains(&above.exact()))
 }
 
 impl Tally {
