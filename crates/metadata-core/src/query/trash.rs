@@ -56,7 +56,7 @@ pub fn trash(
         Some(after) => after_prefix(&trash_by_home_key(&home, after.since, &after.inode)),
         None => home.as_bytes().to_vec(),
     };
-    // Others may not see what lay in a restricted place.
+    // A group's administrators see that a restricted folder was removed, but nothing inside it.
     let owns = crate::access::owns(tables, principal, &home)?;
     let (mut items, mut rows_read) = (Vec::new(), 0);
     loop {
@@ -67,7 +67,13 @@ pub fn trash(
             if let Some(item) = trashed(tables, directory, place, want, &mut rows_read)?
                 && (replaced || !item.replaced)
                 && item.ended.at.sequence >= since
-                && (owns || readable(tables, principal, &place.inode).is_ok())
+                && let Some(last) = item.steps.last()
+                && readable(
+                    tables,
+                    principal,
+                    if owns { &last.key.directory } else { &place.inode },
+                )
+                .is_ok()
             {
                 items.push(item);
             }
