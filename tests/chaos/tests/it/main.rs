@@ -1,48 +1,67 @@
-//! Clusters of real processes: what a user may rely on while processes die, and what is refused.
+//! End-to-end tests on clusters of real processes. `.config/nextest.toml` schedules them by folder.
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 
-mod access;
-mod administrators;
-mod api;
-mod audit;
-mod authority;
-mod bad_input;
-mod canary;
-mod chart;
-mod churn;
-mod clocks;
-mod command_line;
-mod compose;
-mod crowds;
-mod direct;
-mod doors;
-mod everyday;
-mod faults;
-mod files;
-mod hot_directory;
-mod join;
-mod large;
-mod linear;
-mod lost;
-mod machines;
-mod matrix;
-mod messages;
-mod moving;
-mod observed;
-mod one_process;
-mod operate;
-mod orders;
-mod passwords;
-mod peers;
-mod purge;
-mod queues;
-mod renewal;
-mod rotation;
-mod skew;
-mod slow_commit;
-mod slow_pipe;
-mod stores;
-mod sync;
-mod upgrade;
-mod web;
+/// The gRPC APIs, called directly.
+mod api {
+    mod access;
+    mod canary;
+    mod doors;
+    pub(crate) mod encrypted;
+    pub(crate) mod files;
+    mod messages;
+    mod observed;
+    mod passwords;
+    mod queues;
+    mod skew;
+    mod web;
+}
+
+/// The commands of users and administrators.
+mod cli {
+    mod administrators;
+    mod audit;
+    mod bad_input;
+    mod command_line;
+    mod everyday;
+    mod one_process;
+    mod orders;
+    mod sync;
+}
+
+/// Installation, certificates and upgrades.
+mod deploy {
+    mod authority;
+    mod chart;
+    mod compose;
+    mod machines;
+    mod renewal;
+    mod rotation;
+    mod stores;
+    mod upgrade;
+}
+
+/// Injected faults and heavy load.
+mod faults {
+    mod churn;
+    mod clocks;
+    mod crashes;
+    mod crowds;
+    mod direct;
+    mod hot_directory;
+    mod join;
+    mod large;
+    mod linear;
+    mod matrix;
+    pub(crate) mod moving;
+}
+
+/// Tests that mostly wait for a timer.
+mod slow {
+    mod lost;
+    mod operate;
+    mod peers;
+    mod purge;
+    mod slow_commit;
+    mod slow_pipe;
+}

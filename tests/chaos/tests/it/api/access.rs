@@ -13,8 +13,8 @@ use coffer_service::status::reason_of;
 use pb::AccessRole::{Admin, Reader, Writer};
 use tonic::{Code, Status};
 
-use crate::api::channel;
-use crate::files::{get, list, put, register, with_token};
+use crate::api::encrypted::channel;
+use crate::api::files::{get, list, put, register, with_token};
 
 /// How long access that has an end may be left over.
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -547,7 +547,7 @@ fn groups_are_for_those_who_administer_them() {
         assert_eq!(rotation.rotated, ["/team", "/team/own"]);
 
         put(&channel, token, "/alice/draft", "x").await.unwrap();
-        let mut files = crate::files::files(&channel);
+        let mut files = crate::api::files::files(&channel);
         let request = pb::MoveRequest {
             from: "/alice/draft".into(),
             to: "/alice/plan".into(),

@@ -30,8 +30,8 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::api::channel;
-use crate::observed::scrape;
+use crate::api::encrypted::channel;
+use crate::api::observed::scrape;
 
 /// A collector of traces and logs that keeps what it gets, as it came.
 #[derive(Clone, Default)]

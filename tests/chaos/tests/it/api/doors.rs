@@ -11,8 +11,8 @@ use coffer_service::channel::Channel;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 
-use crate::api::{channel, cluster_id, now_ms, proof, with_proof};
-use crate::files::{register, with_token};
+use crate::api::encrypted::{channel, cluster_id, now_ms, proof, with_proof};
+use crate::api::files::{register, with_token};
 
 /// Who is answered at a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

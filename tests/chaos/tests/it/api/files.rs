@@ -18,7 +18,7 @@ use coffer_service::status::reason_of;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use crate::api::channel;
+use crate::api::encrypted::channel;
 
 /// How long a gateway may take to serve.
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -9,8 +9,8 @@ use coffer_proto::v1::permissions_service_client::PermissionsServiceClient;
 use coffer_proto::v1::send_message_request::Content;
 use coffer_service::channel::Channel;
 
-use crate::api::channel;
-use crate::files::{files, get, put, reason, register, with_token};
+use crate::api::encrypted::channel;
+use crate::api::files::{files, get, put, reason, register, with_token};
 
 #[test]
 fn the_cli_and_the_api_have_the_same_effects() {

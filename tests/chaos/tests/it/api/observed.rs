@@ -8,7 +8,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use serde_json::Value;
 
-use crate::api::{channel, with_proof};
+use crate::api::encrypted::{channel, with_proof};
 
 pub(crate) fn scrape(address: &str) -> String {
     let mut stream = TcpStream::connect(address).unwrap();

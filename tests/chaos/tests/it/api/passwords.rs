@@ -12,7 +12,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
 use coffer_service::channel::Channel;
 
-use crate::api::{channel, cluster_id};
+use crate::api::encrypted::{channel, cluster_id};
 
 /// What anybody gets who asks for a user's keyring, and whose it is.
 async fn copy_of_keyring(gateway: &Channel, cluster: ClusterId) -> (SealedKeyring, KeyringOwner) {

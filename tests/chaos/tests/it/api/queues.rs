@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use coffer_chaos::Cluster;
 use futures_util::future::join_all;
 
-use crate::api::channel;
-use crate::files::{get, list, login, put, register};
+use crate::api::encrypted::channel;
+use crate::api::files::{get, list, login, put, register};
 
 /// Far more than a user has places.
 const PUTS: usize = 200;

@@ -13,7 +13,7 @@ use prost::Message;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
-use crate::api::channel;
+use crate::api::encrypted::channel;
 
 /// A put of a later release: what a later client sends beside or instead of what is known here.
 #[derive(Clone, PartialEq, Message)]

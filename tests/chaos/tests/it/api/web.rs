@@ -13,8 +13,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::api::channel;
-use crate::files::{Gateway, wait_until_served};
+use crate::api::encrypted::channel;
+use crate::api::files::{Gateway, wait_until_served};
 
 const PAGE: &str = "https://files.example.org";
 const SETTING: &str = "COFFER_GATEWAY__WEB_ORIGINS";

@@ -11,8 +11,8 @@ use coffer_proto::v1::files_service_client::FilesServiceClient;
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::api::channel;
-use crate::files::{register, with_token};
+use crate::api::encrypted::channel;
+use crate::api::files::{register, with_token};
 
 fn json(cluster: &Cluster, user: &str, args: &[&str]) -> Vec<Value> {
     let text = cluster.coffer(user, &[&["--json", "audit", "log"], args].concat()).unwrap();

@@ -18,7 +18,7 @@ use coffer_client::contact::StateDir;
 use coffer_client::{Authority, Endpoint, Engine, Session};
 use tempfile::TempDir;
 
-use crate::moving::{Worked, Worker, path};
+use crate::faults::moving::{Worked, Worker, path};
 
 use kubernetes::Kubernetes;
 use rendered::Rendered;

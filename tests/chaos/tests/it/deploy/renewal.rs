@@ -9,7 +9,7 @@ use coffer_chaos::{Cluster, wait_for};
 use coffer_service::one_box::renewal::Present;
 use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
 
-use crate::machines::{Machines, NAMES, copy_over};
+use crate::deploy::machines::{Machines, NAMES, copy_over};
 
 const ROLES: [&str; 3] = ["metadata", "storage", "gateway"];
 const MONTH: Duration = Duration::from_secs(30 * 86_400);

@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use coffer_chaos::faults::{Machine, Settings};
 use coffer_chaos::{Build, Cluster};
 
-use crate::faults::{check_all, lead, progress, with_writers};
+use crate::faults::crashes::{check_all, lead, progress, with_writers};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Log time follows the clocks of machines that may be busy.

@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-use crate::moving::{Worked, Worker, content_of, get, is_proven, operate, path};
+use crate::faults::moving::{Worked, Worker, content_of, get, is_proven, operate, path};
 
 /// How long a volume has to be silent in these tests.
 const SILENT: &str = "5s";

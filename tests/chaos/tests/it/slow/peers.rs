@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
-use crate::api::{channel, with_proof};
+use crate::api::encrypted::{channel, with_proof};
 
 const MIB: usize = 1 << 20;
 /// What docs/peers.md promises of a machine with a new address.

@@ -26,7 +26,7 @@ use super::damage::Damage;
 use super::fault::VOLUME;
 use super::ledger::Ledger;
 use super::net::{Net, PROXY};
-use crate::api::channel;
+use crate::api::encrypted::channel;
 
 /// What is done every some hours or days otherwise is done all the time.
 const SETTINGS: [(&str, &str); 7] = [
