@@ -187,7 +187,9 @@ fn apply_entries(
         forget_tombstones(&mut tables, command);
         let reply = apply(&mut tables, command).map_err(|error| {
             // The store is well where it is the program that is too old.
-            if !matches!(error, CoreError::LaterVersion { .. }) {
+            if matches!(error, CoreError::LaterVersion { .. }) {
+                store.outdated.get_or_init(|| error.to_string());
+            } else {
                 store.poison().set(error.to_string());
             }
             StorageError::from(StorageIOError::apply(last, AnyError::new(&error)))

@@ -492,7 +492,7 @@ impl Running {
             }
             reason = raft_stopped(&self.raft) => Err(match self.store.poison().reason() {
                 Some(_) => self.poisoned(),
-                None => MemberError::Raft(reason),
+                None => MemberError::Raft(self.store.outdated.get().cloned().unwrap_or(reason)),
             }),
             served = &mut self.server => Err(match served {
                 Ok(Ok(())) => MemberError::Task("the server ended".to_owned()),

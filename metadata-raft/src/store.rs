@@ -140,6 +140,8 @@ pub(crate) struct Store {
     /// How long synced writes take, once somebody wants to know.
     syncs: OnceLock<Histogram>,
     poison: Poison,
+    /// Why this program is too old to apply the log. Raft may report only that its state machine has stopped.
+    pub(crate) outdated: OnceLock<String>,
     /// Makes the next writes fail, for tests: before anything is written, or after.
     #[cfg(test)]
     pub(crate) fault: std::sync::Mutex<Option<WriteFault>>,
@@ -261,6 +263,7 @@ impl Store {
             first_keys: FirstKeys::default(),
             syncs: OnceLock::new(),
             poison: Poison::default(),
+            outdated: OnceLock::new(),
             #[cfg(test)]
             fault: std::sync::Mutex::new(None),
         };
