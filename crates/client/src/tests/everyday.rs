@@ -2,6 +2,7 @@
 
 use super::syncs::APPLY;
 use super::*;
+use crate::content::SLOTS_AHEAD;
 use crate::options::PutTreeOptions;
 use crate::xattrs;
 
@@ -44,7 +45,9 @@ async fn put_2(session: &Session, to: &str) {
 #[tokio::test]
 async fn a_download_goes_on_where_it_was() {
     let world = World::new().await;
-    let content = noise(48 * MIB, 1);
+    // A slot beyond the read-ahead is requested only after an earlier one has been written.
+    let slots = SLOTS_AHEAD + 8;
+    let content = noise(slots * MIB, 1);
     world.put("/ada/film", &content).await;
     let dir = world.dir.path().join("down");
     fs::create_dir(&dir).unwrap();
@@ -56,7 +59,7 @@ async fn a_download_goes_on_where_it_was() {
     let mut calls = 0;
     *world.cluster.before_get.lock().unwrap() = Some(Box::new(move || {
         calls += 1;
-        (calls > 12).then(|| tonic::Status::unavailable("gone"))
+        (calls > SLOTS_AHEAD).then(|| tonic::Status::unavailable("gone"))
     }));
     get().await.unwrap_err();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
@@ -68,7 +71,7 @@ async fn a_download_goes_on_where_it_was() {
     *world.cluster.before_get.lock().unwrap() = None;
     let before = world.cluster.calls("get_chunk");
     get().await.unwrap();
-    assert!(world.cluster.calls("get_chunk") - before < 48, "some were there");
+    assert!(world.cluster.calls("get_chunk") - before < slots, "some were there");
     assert!(fs::read(dir.join("film")).unwrap() == content);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 }
