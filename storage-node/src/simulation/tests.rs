@@ -9,8 +9,8 @@ use coffer_simulation::{is_asked, seeds};
 use super::nodes::Files;
 use super::play::{Length, Script, Verdict, play};
 
-/// Seeds that are run where nobody says otherwise.
-const SEEDS: u64 = 40;
+/// The default number of seeds, which includes one long run.
+const SEEDS: u64 = LONG_EVERY;
 /// One seed in so many is a long run.
 const LONG_EVERY: u64 = 50;
 /// How many of the seeds that failed are looked at more closely.

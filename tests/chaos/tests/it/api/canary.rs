@@ -107,19 +107,23 @@ impl Canaries {
 
     fn found_in(&self, bytes: &[u8]) -> Option<&str> {
         // Most places begin no form, and a table says so at once.
-        let mut begins = vec![false; 1 << 16];
-        for two in self.forms.keys() {
-            begins[usize::from(u16::from_be_bytes(*two))] = true;
+        let mut begins = [[false; 256]; 256];
+        for [first, second] in self.forms.keys() {
+            begins[*first as usize][*second as usize] = true;
         }
-        let two = |at: usize| [bytes[at], bytes[at + 1]];
-        (0..bytes.len().saturating_sub(1)).find_map(|at| {
-            if !begins[usize::from(u16::from_be_bytes(two(at)))] {
-                return None;
+        // Iterators are several times slower in an unoptimised build, and this scans every byte of every volume.
+        let mut rest = bytes;
+        while let [first, second, ..] = *rest {
+            if begins[first as usize][second as usize] {
+                let mut forms = self.forms[&[first, second]].iter();
+                if let Some((_, what)) = forms.find(|(form, _)| rest.starts_with(form)) {
+                    return Some(what);
+                }
             }
-            let forms = self.forms.get(&two(at))?;
-            let found = forms.iter().find(|(form, _)| bytes[at..].starts_with(form));
-            found.map(|(_, what)| what.as_str())
-        })
+            let [_, tail @ ..] = rest else { break };
+            rest = tail;
+        }
+        None
     }
 
     fn check(&self, place: &str, bytes: &[u8]) {

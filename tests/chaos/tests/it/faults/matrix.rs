@@ -40,6 +40,9 @@ const BETWEEN: u64 = 10;
 const DONE_WITHIN: Duration = Duration::from_secs(90);
 /// How often somebody looks.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Scrub intervals. Each pass reads every chunk, so only runs that damage files scrub often.
+const SCRUB_OFTEN: &str = "2s";
+const SCRUB_RARELY: &str = "20s";
 
 /// Plays a run and judges it.
 fn play(stage: &mut Stage, seed: u64, steps: &[Vec<Shot>]) -> Result<()> {
@@ -154,8 +157,8 @@ fn everything_is_done(ledger: &Ledger, began: u64) -> Result<()> {
 }
 
 /// Plays steps on a stage of their own; a failure says how to play it again.
-fn play_all(seed: u64, steps: &[Vec<Shot>]) {
-    let mut stage = Stage::found().unwrap();
+fn play_all(seed: u64, scrub_every: &str, steps: &[Vec<Shot>]) {
+    let mut stage = Stage::found(scrub_every).unwrap();
     println!("seed {seed}");
     play(&mut stage, seed, steps).unwrap();
 }
@@ -181,6 +184,7 @@ fn drawn(seed: u64) -> Vec<Vec<Shot>> {
 fn what_stops_or_is_cut_off_loses_nothing() {
     play_all(
         1,
+        SCRUB_RARELY,
         &one_by_one(&[
             (Fault::Kill, Role::Leader),
             (Fault::Kill, Role::Gateway),
@@ -198,6 +202,7 @@ fn what_stops_or_is_cut_off_loses_nothing() {
 fn a_machine_that_fails_its_process_loses_nothing() {
     play_all(
         2,
+        SCRUB_RARELY,
         &one_by_one(&[
             (Fault::Full, Role::Storage),
             (Fault::Full, Role::Follower),
@@ -221,6 +226,7 @@ fn damaged_files_are_refused_or_mended() {
     let running = |part, how, role| (Fault::DamageRunning(part, how), role);
     play_all(
         3,
+        SCRUB_OFTEN,
         &one_by_one(&[
             running(Part::Segment, How::Flip, Role::Storage),
             stopped(Part::Segment, How::Truncate, Role::Storage),
@@ -251,7 +257,7 @@ fn pairs_of_faults_lose_nothing() {
             (first..first + runs.unwrap_or(1)).collect()
         }
     };
-    let mut stage = Stage::found().unwrap();
+    let mut stage = Stage::found(SCRUB_OFTEN).unwrap();
     let mut failed = Vec::new();
     for seed in &seeds {
         let steps = drawn(*seed);

@@ -42,6 +42,11 @@ const ROUNDS_MIN: u64 = 50;
 
 impl Worker {
     pub(crate) fn start(session: Session) -> Self {
+        Self::with_pause(session, Duration::from_millis(5))
+    }
+
+    /// Starts a worker that pauses after each round.
+    pub(crate) fn with_pause(session: Session, pause: Duration) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let done = tokio::spawn(async move {
@@ -71,7 +76,7 @@ impl Worker {
                         }
                     }
                 }
-                tokio::time::sleep(Duration::from_millis(5)).await;
+                tokio::time::sleep(pause).await;
             }
             worked
         });

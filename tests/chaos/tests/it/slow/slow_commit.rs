@@ -15,7 +15,10 @@ fn a_commit_after_its_receipts_have_run_out_sends_nothing_again_that_nodes_still
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let work = cluster.work_dir().unwrap();
     let (file, got) = (work.join("file"), work.join("got"));
-    let content: Vec<u8> = (0..CHUNKS * MIB).map(|at| (at / 7 % 251) as u8).collect();
+    let pattern: Vec<u8> = (0..7 * 251).map(|at: u32| (at / 7) as u8).collect();
+    let length = (CHUNKS * MIB) as usize;
+    let mut content = pattern.repeat(length.div_ceil(pattern.len()));
+    content.truncate(length);
     std::fs::write(&file, &content).unwrap();
     let args = ["--json", "put", file.to_str().unwrap(), "/alice/slow"];
     let mut put = cluster.spawn_piped("alice", &args).unwrap();

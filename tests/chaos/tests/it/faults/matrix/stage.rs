@@ -29,12 +29,11 @@ use super::net::{Net, PROXY};
 use crate::api::encrypted::channel;
 
 /// What is done every some hours or days otherwise is done all the time.
-const SETTINGS: [(&str, &str); 7] = [
+const SETTINGS: [(&str, &str); 6] = [
     ("COFFER_STORAGE__SETTLE", "500ms"),
     ("COFFER_STORAGE__POLL_EVERY", "100ms"),
     ("COFFER_STORAGE__REPORT_EVERY", "200ms"),
     ("COFFER_STORAGE__COMPARE_EVERY", "1s"),
-    ("COFFER_STORAGE__SCRUB_EVERY", "2s"),
     ("COFFER_STORAGE__SCRUB_BYTES_PER_SECOND", "1GiB"),
     ("COFFER_STORAGE__SEGMENT_BYTES", "4MiB"),
 ];
@@ -82,9 +81,10 @@ pub(crate) struct Stage {
 
 impl Stage {
     /// Founds the cluster; nothing runs then.
-    pub(crate) fn found() -> Result<Self> {
+    pub(crate) fn found(scrub_every: &str) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let mut cluster = Cluster::start_set(0, &SETTINGS)?;
+        let settings = [&SETTINGS[..], &[("COFFER_STORAGE__SCRUB_EVERY", scrub_every)]].concat();
+        let mut cluster = Cluster::start_set(0, &settings)?;
         let processes = processes(&cluster)?;
         let hidden = tempfile::Builder::new().prefix("coffer-chaos").tempdir_in("/dev/shm")?;
         let file = SessionFile::at(hidden.path().join("sessions").join("alice"));

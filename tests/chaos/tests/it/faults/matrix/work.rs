@@ -23,6 +23,8 @@ use super::ledger::{Errand, Ledger, Pen, Way, Why};
 pub(crate) const CLIENTS: usize = 5;
 /// Names that all clients write, remove, rename over and read.
 const SHARED: u64 = 6;
+/// Clients without an errand slow down until all errands are done, which leaves the CPU to the long ones.
+const PAUSE_DURING_ERRANDS: std::time::Duration = std::time::Duration::from_millis(250);
 
 fn path(entry: &str) -> RemotePath {
     format!("/alice/w/{entry}").parse().expect("the names are plain")
@@ -69,7 +71,12 @@ impl Client {
                     self.pen.ledger.ended(errand);
                     done
                 }
-                None => self.anything().await,
+                None => {
+                    if !self.pen.ledger.left().is_empty() {
+                        tokio::time::sleep(PAUSE_DURING_ERRANDS).await;
+                    }
+                    self.anything().await
+                }
             };
             if done.is_some() {
                 self.pen.ledger.done.fetch_add(1, Ordering::Relaxed);
