@@ -39,11 +39,18 @@ pub fn coffer_binary() -> Result<PathBuf> {
     Ok(binary)
 }
 
+/// Records that a check cannot run on this machine. See `scripts/skip`.
+pub fn skip(name: &str, reason: &str) -> Result<()> {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/skip");
+    ensure!(Command::new(script).args([name, reason]).status()?.success(), "cannot record a skip");
+    Ok(())
+}
+
 /// What processes say once they serve.
 const SERVES: [&str; 3] = ["the member runs", "storage node serving", "gateway serving"];
 
 /// The commit whose `coffer` is the previous one.
-const PREVIOUS_COMMIT: &str = include_str!("../previous");
+pub const PREVIOUS_COMMIT: &str = include_str!("../previous").trim_ascii();
 
 /// Which `coffer` is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,12 +69,13 @@ impl Build {
             return Ok(this);
         }
         let target = this.ancestors().nth(2).context("binaries lie in target/<profile>")?;
-        let binary = target.join("previous").join(PREVIOUS_COMMIT.trim()).join("coffer");
+        let binary = target.join("previous").join(PREVIOUS_COMMIT).join("coffer");
         ensure!(
             binary.exists(),
             "{} is missing: run `scripts/previous-build` first",
             binary.display()
         );
+        ensure!(binary.canonicalize()? != this, "{} links to this build", binary.display());
         Ok(binary)
     }
 }

@@ -1,8 +1,7 @@
 //! The pods of the rendered chart, as local processes: what Helm makes of the default values is read, and each pod
 //! is a process with exactly its arguments, environment, files, user, bounds, ports and probes.
 //!
-//! A network namespace stands for each pod. Needed are root, namespaces and Helm; without them the test says so and
-//! passes.
+//! A network namespace stands for each pod. The test is skipped without root, namespaces or Helm.
 
 #![allow(clippy::print_stderr)]
 
@@ -11,9 +10,9 @@ use std::fs;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use coffer_chaos::{coffer_binary, noise, wait_for};
+use coffer_chaos::{coffer_binary, noise, skip, wait_for};
 use coffer_client::contact::StateDir;
 use coffer_client::{Authority, Endpoint, Engine, Session};
 use tempfile::TempDir;
@@ -40,6 +39,8 @@ const FOR_SOME: [&str; 2] =
 const GATEWAY: &str = "coffer-gateway";
 const GATEWAY_NAME: &str = "coffer-gateway.coffer.svc";
 const PASSWORD: &str = "a password of five words";
+/// The worker runs for minutes and would otherwise occupy a whole core.
+const WORKER_PAUSE: Duration = Duration::from_millis(50);
 
 /// Somebody who uses the release from inside the cluster.
 struct Alice {
@@ -232,15 +233,15 @@ fn say(what: &str) {
 #[test]
 fn the_rendered_chart_runs() {
     let Some(helm) = rendered::helm() else {
-        return say("the rendered chart was NOT run: there is no helm");
+        return skip("chart-pods", "helm is not installed").unwrap();
     };
     if let Some(why) = kubernetes::lacking() {
-        return say(&format!("the rendered chart was NOT run: {why}"));
+        return skip("chart-pods", &why).unwrap();
     }
     let mut release = Release::install(helm);
     release.kubernetes.check().unwrap();
     if release.kubernetes.is_unbounded() {
-        say("this machine does not let us bound memory and processor: pods have no limits");
+        skip("pod-limits", "cannot set cgroup limits; the pods run without them").unwrap();
     }
     release.test();
     release.wait_until_well_inside();
@@ -249,7 +250,7 @@ fn the_rendered_chart_runs() {
     alice.put("/alice/installed", &content);
     let handle = release.kubernetes.node.runtime.handle().clone();
     let session = handle.block_on(alice.session("worker"));
-    let worker = handle.block_on(async { Worker::start(session) });
+    let worker = handle.block_on(async { Worker::with_pause(session, WORKER_PAUSE) });
 
     let refused = release.is_refused(&["metadata.members=1", "authority.openRegistration=true"]);
     assert!(refused.contains("coffer-metadata-1, coffer-metadata-2"), "{refused}");

@@ -22,7 +22,7 @@ const OPENED_AT: i64 = WRITTEN_AT + 3600;
 const HOST: &str = "host";
 
 /// A copy of a fixture, served by this build.
-struct Store {
+pub(super) struct Store {
     dev: Child,
     address: String,
     clock: Settings,
@@ -33,7 +33,7 @@ struct Store {
 }
 
 impl Store {
-    fn open(commit: &str, users: &[&str]) -> Self {
+    pub(super) fn open(commit: &str, users: &[&str]) -> Self {
         let (dir, runtime) = (TempDir::new().unwrap(), TempDir::new_in("/dev/shm").unwrap());
         let fixture = format!("{}/testdata/store-{commit}.tar.xz", env!("CARGO_MANIFEST_DIR"));
         assert!(
@@ -123,7 +123,7 @@ fn digits(last: u32) -> String {
 }
 
 /// Checks the files, versions and trash that every fixture has.
-fn check_files(store: &Store) {
+pub(super) fn check_files(store: &Store) {
     store.coffer("alice", "get -r /alice copy");
     store.reads("alice", "/alice/chunked", &digits(2001));
     let trash = store.json("trash /alice");

@@ -1,18 +1,23 @@
 //! One build takes the place of another, process by process, while people work.
 
 use std::fs;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use coffer_chaos::{Build, Cluster, wait_for};
+use coffer_chaos::{Build, Cluster, PREVIOUS_COMMIT, skip, wait_for};
 use coffer_metadata_core::state::CORE_VERSION_MAX;
 use serde_json::Value;
 
-/// The version of the state machine that the previous build brings a cluster to (tests/chaos/previous). Where a clone's
-/// history does not reach so far, the present program stands in for it.
-fn previous_core_version() -> u64 {
-    let real = |build: Build| fs::canonicalize(build.binary().unwrap()).unwrap();
-    if real(Build::Previous) == real(Build::This) { u64::from(CORE_VERSION_MAX) } else { 7 }
+use super::stores::{Store, check_files};
+
+/// The core version of the previous build (tests/chaos/previous).
+const PREVIOUS_CORE_VERSION: u64 = 7;
+
+/// Whether the previous build exists, or `scripts/previous-build` could build it.
+fn previous_is_available() -> bool {
+    let commit = Command::new("git").args(["cat-file", "-e", PREVIOUS_COMMIT]).output();
+    Build::Previous.binary().is_ok() || commit.is_ok_and(|output| output.status.success())
 }
 
 /// Tells clients to stop, also where the test has failed.
@@ -164,12 +169,16 @@ fn check_history(cluster: &Cluster) {
 
 /// Takes every process from the previous build to this one, in this order, under load.
 fn roll(order: &[&str]) {
-    let previous = previous_core_version();
+    if !previous_is_available() {
+        check_files(&Store::open(&PREVIOUS_COMMIT[..12], &["alice"]));
+        let reason = "the previous release is not in this clone's history; upgraded its stored fixture instead";
+        return skip("rolling-upgrade", reason).unwrap();
+    }
     let mut cluster = Cluster::start_of(Build::Previous).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let mut files = with_clients(&cluster, "before", progress);
     wait_for("the state machine's version to be that of the previous build", || {
-        Ok((core_version(&cluster) == previous).then_some(()))
+        Ok((core_version(&cluster) == PREVIOUS_CORE_VERSION).then_some(()))
     })
     .unwrap();
     leave_history(&cluster);
@@ -190,7 +199,7 @@ fn roll(order: &[&str]) {
             }
             old_members -= usize::from(name.starts_with("metadata"));
             if old_members > 0 {
-                assert_eq!(core_version(&cluster), previous, "with {name} replaced");
+                assert_eq!(core_version(&cluster), PREVIOUS_CORE_VERSION, "with {name} replaced");
             }
         }
         wait_for("the state machine's version to be that of the new build", || {

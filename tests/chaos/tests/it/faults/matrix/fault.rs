@@ -233,7 +233,13 @@ impl Active {
             Fault::CutInwards => line(stage, &name, Line::CutInwards),
             Fault::SlowNet => line(stage, &name, Line::Slow),
             Fault::Full if stage.can_mount() => fill(stage, &name)?,
-            Fault::Full => panel(stage, &name, Failure::Full)?,
+            Fault::Full => {
+                coffer_chaos::skip(
+                    "full-volume",
+                    "mounting requires root; injected ENOSPC instead",
+                )?;
+                panel(stage, &name, Failure::Full)?
+            }
             Fault::SyncFails => panel(stage, &name, Failure::Sync)?,
             Fault::ReadFails => panel(stage, &name, Failure::Read)?,
             Fault::WriteFails => panel(stage, &name, Failure::Write)?,
