@@ -4,7 +4,7 @@
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::admin_service_server::AdminService;
-use coffer_service::audit::{note, note_of};
+use coffer_service::observe::audit::{note, note_of};
 use tonic::{Request, Response, Status};
 
 use crate::members::{Members, note_user};

@@ -5,13 +5,12 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use coffer_model::encoding::encode;
-use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::AppendEventsRequest;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::audit_service_server::AuditService;
-use coffer_service::audit::{Batch, Outbox};
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::observe::audit::{Batch, Outbox};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 

@@ -2,9 +2,9 @@
 
 use coffer_model::id::ClusterId;
 use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
-use coffer_service::audit::note;
 use coffer_service::cache::BoundedCache;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::note;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 

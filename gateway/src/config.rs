@@ -3,10 +3,10 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use coffer_service::caller::Network;
 use coffer_service::config::{ConfigError, Reader, read};
-use coffer_service::moved::Moved;
-use coffer_service::server::Origin;
+use coffer_service::grpc::caller::Network;
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::server::Origin;
 use coffer_service::tls::TlsFiles;
 
 /// What the pages that may call are named by.

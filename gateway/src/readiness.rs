@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_service::health::Health;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::health::Health;
+use coffer_service::process::shutdown::Shutdown;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coffer_service::metrics::{Metrics, MetricsError, Sample};
+use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
 /// Bytes of one API.
 #[derive(Default)]

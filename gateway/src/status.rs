@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_server::ClusterService;
-use coffer_service::process_status::{ProcessStatus, ProcessWatch};
+use coffer_service::process::status::{ProcessStatus, ProcessWatch};
 use tonic::{Request, Response, Status};
 
 use crate::members::Members;

@@ -1,7 +1,7 @@
 //! Messages that cannot be read. The library answers them before any call is reached, as faults of the server and without
 //! a reason; here they become what they are, a fault of the caller.
 
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -30,7 +30,7 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

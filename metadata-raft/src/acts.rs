@@ -7,7 +7,7 @@ use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::id::InodeId;
 use coffer_model::object::{EntryKey, EntryLeaf, Object};
 use coffer_model::op::{Change, Op, Rejection};
-use coffer_service::audit::{Act, Decision, Objects};
+use coffer_service::observe::audit::{Act, Decision, Objects};
 
 use crate::events::kind_name;
 use crate::login::LOGIN_UNFINISHED;
@@ -209,7 +209,7 @@ mod tests {
         let rows = table.lines().filter(|line| line.starts_with("| "));
         let named: BTreeSet<&str> =
             rows.flat_map(|row| row.split('`').skip(1).step_by(2)).collect();
-        let metrics = coffer_service::metrics::snake_case;
+        let metrics = coffer_service::observe::metrics::snake_case;
         let methods: BTreeSet<String> = coffer_proto::methods()
             .iter()
             .map(|(path, _)| metrics(path.rsplit('/').next().unwrap()))

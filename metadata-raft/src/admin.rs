@@ -18,9 +18,9 @@ use coffer_model::users::UserQuery;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::admin_service_server::AdminService;
-use coffer_service::audit::{Note, note, note_of};
-use coffer_service::channel::Channel;
-use coffer_service::status::status;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{Note, note, note_of};
 use tonic::{Code, Request, Response, Status};
 
 use crate::access::{

@@ -9,7 +9,7 @@ use std::time::Duration;
 use coffer_metadata_core::{Command, Reply};
 use coffer_model::id::MemberId;
 use coffer_model::log::SystemOp;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
 use openraft::error::ClientWriteError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};

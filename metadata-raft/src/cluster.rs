@@ -10,7 +10,7 @@ use coffer_model::log::NodeReport;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
-use coffer_service::channel::Channel;
+use coffer_service::grpc::channel::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::access::{MemberContext, Route, reading, store_failed};

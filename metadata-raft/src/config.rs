@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coffer_service::config::{ConfigError, Reader, read};
-use coffer_service::moved::Moved;
+use coffer_service::grpc::moved::Moved;
 use coffer_service::tls::TlsFiles;
 
 /// What the environment variables of this role begin with, such as `COFFER_METADATA__LISTEN`.

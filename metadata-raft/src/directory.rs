@@ -11,13 +11,12 @@ use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::op::Op;
 use coffer_model::session::SessionProof;
 use coffer_model::ticket::Grant;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::directory_service_server::DirectoryService;
-use coffer_proto::{MESSAGE_BYTES_MAX, PAGE_SIZE_MAX, TICKET_BYTES_MAX};
-use coffer_service::audit::{Act, Note, note_of, note_outcomes};
-use coffer_service::channel::Channel;
-use coffer_service::status::{status, status_with_retry};
+use coffer_proto::{MESSAGE_BYTES_MAX, PAGE_SIZE_MAX, TICKET_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::observe::audit::{Act, Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
 use crate::access::{

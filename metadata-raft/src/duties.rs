@@ -12,7 +12,7 @@ use coffer_model::id::InodeId;
 use coffer_model::log::SystemOp;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::call::contained;
+use coffer_service::grpc::call::contained;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::call::contained;
+use coffer_service::grpc::call::contained;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -17,8 +17,8 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coffer_service::audit::{Batch, Series};
-use coffer_service::metrics::IntCounter;
+use coffer_service::observe::audit::{Batch, Series};
+use coffer_service::observe::metrics::IntCounter;
 use serde_json::json;
 
 pub(crate) use self::collect::{deliver, seal_each_minute};

@@ -12,8 +12,8 @@ use coffer_model::encoding::{Malformed, decode};
 use coffer_model::id::{ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
 use coffer_model::signing::PublicKey;
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::process_id::ProcessId;
+use coffer_service::tls::identity::ProcessIdentity;
+use coffer_service::tls::process_id::ProcessId;
 
 use crate::clock::Clock;
 use crate::config::Config;

@@ -14,9 +14,9 @@ use coffer_model::hash::Hash;
 use coffer_model::name::UserName;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::call::contained;
-use coffer_service::caller::Network;
-use coffer_service::status::status_with_retry;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::caller::Network;
+use coffer_service::grpc::status::status_with_retry;
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -235,7 +235,7 @@ fn dense(told: &[u32]) -> impl Iterator<Item = (usize, u16)> {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coffer_service::status::retry_delay;
+    use coffer_service::grpc::status::retry_delay;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use coffer_metadata_core::query::Want;
 use coffer_model::id::{InodeId, MemberId, NameTag, PrincipalId};
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::access::invalid;

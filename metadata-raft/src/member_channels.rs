@@ -5,22 +5,21 @@
 //! themselves: whoever answers at a member's address has to be that member, or nothing is sent.
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::io;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::Duration;
+use std::{fmt, io};
 
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
 use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::internal::snapshot_service_client::SnapshotServiceClient;
-use coffer_service::channel::{Channel, ChannelError, host_of};
-use coffer_service::moved::Moved;
-use coffer_service::process_id::{ProcessId, process_of_certificate};
-use coffer_service::server::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use coffer_service::grpc::channel::{Channel, ChannelError, host_of};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::server::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
 use coffer_service::tcp;
 use coffer_service::tls::LiveTls;
+use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio::time::Instant;

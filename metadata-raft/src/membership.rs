@@ -12,7 +12,7 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::id::MemberId;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::call::contained;
+use coffer_service::grpc::call::contained;
 use openraft::{ChangeMembers, EmptyNode};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_metadata_core::{TableError, query};
-use coffer_service::metrics::{IntCounter, IntGauge, Metrics, MetricsError, Sample};
+use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError, Sample};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 

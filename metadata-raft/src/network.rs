@@ -12,7 +12,7 @@ use std::time::Duration;
 use coffer_model::encoding::Malformed;
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
-use coffer_service::call::contained;
+use coffer_service::grpc::call::contained;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -158,7 +158,7 @@ impl Connection {
     fn client<E: Error>(
         &self,
     ) -> Result<
-        pb::member_service_client::MemberServiceClient<coffer_service::channel::Channel>,
+        pb::member_service_client::MemberServiceClient<coffer_service::grpc::channel::Channel>,
         Failure<E>,
     > {
         self.channels.raft(self.target).ok_or_else(|| {

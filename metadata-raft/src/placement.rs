@@ -12,7 +12,7 @@ use coffer_model::session::CertificateHash;
 use coffer_model::share::{RELEASE_CHUNKS_MAX, Release};
 use coffer_model::signing::{Domain, PublicKey, Signer};
 use coffer_proto::internal as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::access::{invalid, store_failed};

@@ -13,7 +13,7 @@ use coffer_model::id::{ChunkId, PrincipalId};
 use coffer_model::session::SessionProof;
 use coffer_model::ticket::{Grant, TICKET_CHUNKS_MAX, TICKET_MS_MAX, Ticket};
 use coffer_proto::v1 as pb;
-use coffer_service::audit::Act;
+use coffer_service::observe::audit::Act;
 use tonic::Status;
 
 use crate::access::{invalid, store_failed};

@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
-use coffer_service::call::contained;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::grpc::call::contained;
+use coffer_service::process::shutdown::Shutdown;
 use openraft::error::{CheckIsLeaderError, RaftError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::timeout;

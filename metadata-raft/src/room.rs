@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_model::op::Op;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 /// Room that is kept for what is deleted, purged and compacted: a part of the volume, within these bounds.

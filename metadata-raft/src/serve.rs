@@ -22,11 +22,11 @@ use coffer_proto::v1::cluster_service_server::ClusterServiceServer;
 use coffer_proto::v1::directory_service_server::DirectoryServiceServer;
 use coffer_proto::v1::login_service_server::LoginServiceServer;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
-use coffer_service::audit::{AuditLog, Event, Objects, Subject, note};
-use coffer_service::channel::Channel;
-use coffer_service::health::Health;
-use coffer_service::server::calling_process;
-use coffer_service::status::status;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::server::calling_process;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{AuditLog, Event, Objects, Subject, note};
+use coffer_service::process::health::Health;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 

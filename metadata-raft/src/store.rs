@@ -34,7 +34,7 @@ use coffer_metadata_core::tables::{Changes, Rows};
 use coffer_metadata_core::{Table, TableError, Tables};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, MemberId};
-use coffer_service::metrics::Histogram;
+use coffer_service::observe::metrics::Histogram;
 use rocksdb::{
     BottommostLevelCompaction, BoundColumnFamily, Cache, ColumnFamilyDescriptor, CompactOptions,
     DBWithThreadMode, Direction, FlushOptions, IteratorMode, MultiThreaded, ReadOptions,

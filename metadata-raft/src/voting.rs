@@ -15,10 +15,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
-use coffer_proto::internal as pb;
-use coffer_proto::internal::MemberStage;
-use coffer_service::call::contained;
-use coffer_service::status::status;
+use coffer_proto::internal::{self as pb, MemberStage};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::status::status;
 use futures_util::future::join_all;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_service::metrics::{IntCounter, Metrics, MetricsError};
-use coffer_service::server::ServerLimits;
-use coffer_service::status::status_with_retry;
+use coffer_service::grpc::server::ServerLimits;
+use coffer_service::grpc::status::status_with_retry;
+use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
 
@@ -123,7 +123,7 @@ fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit,
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coffer_service::status::{reason_of, retry_delay};
+    use coffer_service::grpc::status::{reason_of, retry_delay};
 
     use super::*;
 

@@ -18,7 +18,7 @@ use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::moved::Moved;
+use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
 
 /// Where the descriptors after the first stand on the volume.

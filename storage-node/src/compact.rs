@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use coffer_model::chunk::ShardKey;
 use coffer_model::time::LogTime;
-use coffer_service::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
+use coffer_service::process::shutdown::Shutdown;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::LogClock;

@@ -25,14 +25,13 @@ use coffer_model::share::ShareProof;
 use coffer_model::signing::{Domain, Signer};
 use coffer_model::time::LogTime;
 use coffer_proto::internal as wire;
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::identity::ProcessIdentity;
 use tokio::time::Instant;
 use tonic::Status;
 
 use crate::catch_up::CaughtUp;
-use crate::clock::LogClock;
-use crate::clock::now_unix_ms;
+use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::disk::Disk;
 use crate::forget::Forgetter;

@@ -13,7 +13,7 @@ use coffer_model::encoding::{decode, encode};
 use coffer_model::id::ChunkId;
 use coffer_model::time::LogTime;
 use coffer_service::files::{PRIVATE_FILE, sync_directory, write_atomically};
-use coffer_service::memory::cache_bytes;
+use coffer_service::process::memory::cache_bytes;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode, Options,
     ReadOptions, WriteBatch,

@@ -3,13 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_proto::MESSAGE_BYTES_MAX;
-use coffer_proto::internal as wire;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::call::contained;
-use coffer_service::channel::{Channel, ChannelError, ChannelOptions, ChannelPool, host_of};
-use coffer_service::process_id::ProcessId;
+use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, ChannelPool, host_of};
 use coffer_service::tls::LiveTls;
+use coffer_service::tls::process_id::ProcessId;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::Status;

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coffer_model::id::NodeId;
 use coffer_proto::internal as wire;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Status;
 

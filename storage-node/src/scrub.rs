@@ -17,12 +17,11 @@ use std::time::Duration;
 
 use coffer_model::chunk::ShardKey;
 use coffer_model::time::LogTime;
-use coffer_service::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
+use coffer_service::process::shutdown::Shutdown;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::LogClock;
-use crate::clock::now_unix_ms;
+use crate::clock::{LogClock, now_unix_ms};
 use crate::config::Config;
 use crate::disk::Disk;
 use crate::index::Pass;

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coffer_service::channel::Channel;
+use coffer_service::grpc::channel::Channel;
 use coffer_simulation::{Host, Line, Net};
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;

@@ -20,17 +20,16 @@
 //! record has been read back. **Rows are changed by the writer, and quarantined by whoever reads; both
 //! under the lock `quarantines`, so that neither undoes what the other did.**
 
-use std::io;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
+use std::{io, thread};
 
 use bytes::Bytes;
 use coffer_model::chunk::{SEALED_BYTES_MAX, SealedChunk, ShardKey};
 use coffer_model::id::{ChunkId, ClusterId, NodeId};
 use coffer_model::signing::Signer;
 use coffer_model::time::LogTime;
-use coffer_service::telemetry::spawn_thread;
+use coffer_service::observe::telemetry::spawn_thread;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::disk::{Disk, Segment, Shortage, is_damage};

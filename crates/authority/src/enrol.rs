@@ -14,16 +14,16 @@ use coffer_model::id::ClusterId;
 use coffer_model::signing::{Domain, Signer};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::authority_service_client::AuthorityServiceClient;
-use coffer_service::call::contained;
-use coffer_service::channel::{ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::health::alive_while;
-use coffer_service::identity::{IdentityError, ProcessIdentity};
-use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxError, new_request};
-use coffer_service::process_id::process_of_certificate;
-use coffer_service::retry::{Backoff, Jitter};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::{reason_of, retry_delay};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{ChannelError, ChannelOptions, connect_lazy, host_of};
+use coffer_service::grpc::retry::{Backoff, Jitter};
+use coffer_service::grpc::status::{reason_of, retry_delay};
+use coffer_service::process::health::alive_while;
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxError, new_request};
+use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
+use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{
     ClientAuth, LiveTls, TlsError, TlsFiles, client_config_without_certificate, read_certificates,
 };

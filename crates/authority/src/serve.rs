@@ -14,21 +14,21 @@ use coffer_model::enrolment::{
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::authority_service_server::{AuthorityService, AuthorityServiceServer};
-use coffer_service::audit::note;
-use coffer_service::channel::host_of;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::health::Health;
-use coffer_service::identity::{IdentityError, ProcessIdentity};
-use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxCa, OneBoxError};
-use coffer_service::process_id::ProcessId;
-use coffer_service::process_status::ProcessWatch;
-use coffer_service::server::{GrpcServer, ServerLimits, ServerStats};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::{status, status_with_retry};
+use coffer_service::grpc::channel::host_of;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::observe::audit::note;
+use coffer_service::process::health::Health;
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::process::status::ProcessWatch;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxCa, OneBoxError};
+use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
+use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
     ClientAuth, LiveTls, RELOAD_EVERY, TlsError, TlsFiles, read_certificates,
 };
-use coffer_service::watch::{Watch, WatchError, WatchOptions};
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};

@@ -27,7 +27,7 @@ use coffer_model::order::Decision;
 use coffer_model::proposal::{PROPOSAL_BYTES_MAX, Proposal, Proposed, Review};
 use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_proto::v1::RegisteredUser;
-use coffer_service::identity::{ProcessIdentity, ProcessKey};
+use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use serde_json::json;
 
 use crate::args::Global;

@@ -9,8 +9,8 @@ use coffer_client::ClientError;
 use coffer_model::proposal::ProposalError;
 use coffer_operator::PrepareError;
 use coffer_service::config::ConfigError;
-use coffer_service::identity::IdentityError;
 use coffer_service::tls::TlsError;
+use coffer_service::tls::identity::IdentityError;
 use serde_json::{Value, json};
 
 use crate::output;

@@ -8,17 +8,16 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::telemetry::{LogFormat, Part};
+use coffer_service::observe::telemetry::{LogFormat, Part};
+use coffer_service::process::shutdown::Shutdown;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-use crate::BLOCKING_THREADS_MAX;
 use crate::founding::{self, Process, Role, config_file};
-use crate::output;
 use crate::roles::{DIE_WITH_PARENT, LogArgs, Server};
+use crate::{BLOCKING_THREADS_MAX, output};
 
 /// How long a part may take to stop before it is killed.
 const STOP_WITHIN: Duration = Duration::from_secs(15);

@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use coffer_authority::{EnrolConfig, EnrolError};
 use coffer_model::enrolment::Applicant;
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::shutdown::Shutdown;
-use coffer_service::telemetry::{self, LogFormat, Otlp};
+use coffer_service::observe::telemetry::{self, LogFormat, Otlp};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::identity::ProcessIdentity;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::founding::Role;

@@ -2,8 +2,8 @@
 //! command is a span there as well.
 
 use anyhow::Result;
-use coffer_service::telemetry::{self, LogFormat, Otlp};
-use coffer_service::trace::CommandSpan;
+use coffer_service::observe::telemetry::{self, LogFormat, Otlp};
+use coffer_service::observe::trace::CommandSpan;
 
 use crate::args::Cli;
 use crate::command::Command;

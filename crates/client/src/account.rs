@@ -30,7 +30,7 @@ use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::session::{Certificate, SESSION_MS_MAX, Scope, SignedCertificate};
 use coffer_model::signing::{PublicKey, Signer};
 use coffer_proto::v1 as pb;
-use coffer_service::status::reason_of;
+use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
 use crate::change::{PlannedOp, Signing, Submitted, submit};

@@ -15,10 +15,11 @@ use coffer_model::id::{ChunkId, ClusterId, InodeId};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::receipt::Receipt;
 use coffer_model::time::LogTime;
-use coffer_proto::v1 as pb;
-use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, RENEWALS_PER_CALL, TICKET_BYTES_MAX};
+use coffer_proto::{
+    CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, RENEWALS_PER_CALL, TICKET_BYTES_MAX, v1 as pb,
+};
 use coffer_service::cache::BoundedCache;
-use coffer_service::retry::{Backoff, Jitter};
+use coffer_service::grpc::retry::{Backoff, Jitter};
 use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
 use tonic::Status;
 

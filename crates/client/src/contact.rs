@@ -16,8 +16,8 @@ use coffer_model::hash::Hash;
 use coffer_model::id::ClusterId;
 use coffer_model::name::UserName;
 use coffer_proto::v1 as pb;
-use coffer_service::channel::host_of;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use coffer_service::grpc::channel::host_of;
 use coffer_service::tls::{TlsError, read_certificates};
 
 use crate::error::ClientError;

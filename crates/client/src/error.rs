@@ -14,7 +14,7 @@ use coffer_model::op::Rejection;
 use coffer_model::proposal::ProposalError;
 use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
 use coffer_model::text::one_line;
-use coffer_service::status::{Reason, is_retryable, reason_of};
+use coffer_service::grpc::status::{Reason, is_retryable, reason_of};
 use tonic::{Code, Status};
 
 use crate::clock;
@@ -549,7 +549,7 @@ impl From<CryptoError> for ClientError {
 mod tests {
     #![allow(clippy::unwrap_used)]
 
-    use coffer_service::status::status;
+    use coffer_service::grpc::status::status;
 
     use super::*;
 

@@ -35,7 +35,7 @@ use coffer_model::signing::{Domain, Signer};
 use coffer_model::ticket::{Grant, Ticket};
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};

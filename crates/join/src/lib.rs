@@ -19,11 +19,11 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::join_service_client::JoinServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::call::contained;
-use coffer_service::channel::{Channel, ChannelOptions, ChannelPool, host_of};
-use coffer_service::retry::{Backoff, Jitter};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::{reason_of, retry_delay, status};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
+use coffer_service::grpc::retry::{Backoff, Jitter};
+use coffer_service::grpc::status::{reason_of, retry_delay, status};
+use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
 use tonic::{Code, Status};
 

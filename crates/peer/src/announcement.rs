@@ -8,7 +8,7 @@ use coffer_client::transport::own_network;
 use coffer_discovery::{
     Announcement, Announcing, Reach, Use, announce, browse, interfaces, leading_to, network_changed,
 };
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 

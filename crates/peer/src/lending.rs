@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use coffer_client::{CacheState, ChunkCache, ClientError, LendOptions, Serving, Session};
 use coffer_model::name::RemotePath;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
 use rustix::fs::statvfs;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};

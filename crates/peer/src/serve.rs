@@ -8,7 +8,7 @@ use coffer_client::{ChunkCache, RateLimit};
 use coffer_model::id::{ChunkId, PrincipalId};
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::ChunkService;
-use coffer_service::status::{status, status_with_retry};
+use coffer_service::grpc::status::{status, status_with_retry};
 use coffer_tickets::Authorizer;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};

@@ -8,7 +8,7 @@ use coffer_model::id::MemberId;
 use coffer_model::signing::PublicKey;
 use coffer_proto::internal::VoidTickets;
 use coffer_proto::v1 as pb;
-use coffer_service::shutdown::Shutdown;
+use coffer_service::process::shutdown::Shutdown;
 use coffer_tickets::{MemberKeys, Sessions};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -4,13 +4,16 @@
 //! what they began with. Sessions are never resumed, so every connection shows a certificate that is
 //! checked against the present authority.
 
-use std::fmt;
-use std::fs;
-use std::io;
+pub mod ca;
+pub mod identity;
+pub mod peer_certificate;
+pub mod process_id;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs, io};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};

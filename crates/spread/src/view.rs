@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::layout::Layout;
-use coffer_service::channel::Channel;
-use coffer_service::status::reason_of;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::reason_of;
 use tokio::sync::Semaphore;
 use tonic::Status;
 

@@ -8,9 +8,9 @@ use coffer_model::id::{ChunkId, ClusterId, MemberId, PrincipalId};
 use coffer_model::session::{PROOF_HEADER, ProofError, SessionProof};
 use coffer_model::signing::PublicKey;
 use coffer_model::ticket::{Grant, Ticket, TicketError};
-use coffer_service::audit::note;
 use coffer_service::cache::BoundedCache;
-use coffer_service::status::{status, status_with_retry};
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::observe::audit::note;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 

@@ -12,7 +12,7 @@ use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_service::status::{status, status_with_retry};
+use coffer_service::grpc::status::{status, status_with_retry};
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
@@ -294,7 +294,7 @@ pub(super) fn invite_of(text: &str) -> Result<Option<Vec<u8>>, Status> {
 
 #[cfg(test)]
 mod tests {
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coffer_client::FileReader;
-use coffer_service::caller::for_present_caller;
-use coffer_service::status::status;
+use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::status::status;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc::{self, Permit, Sender};
 use tokio::time::timeout;
@@ -104,7 +104,7 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::id::PrincipalId;
-use coffer_service::caller::{caller_of, network_of};
-use coffer_service::metrics::Metrics;
+use coffer_service::grpc::caller::{caller_of, network_of};
+use coffer_service::observe::metrics::Metrics;
 use tonic::{Request, Status};
 
 use super::places::{Bounds, Place, Places, Queue};
@@ -114,7 +114,7 @@ pub(crate) fn network<T>(request: &Request<T>) -> IpAddr {
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
-    use coffer_service::status::{reason_of, retry_delay};
+    use coffer_service::grpc::status::{reason_of, retry_delay};
     use futures_util::FutureExt;
 
     use super::*;

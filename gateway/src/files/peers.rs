@@ -5,7 +5,7 @@ use coffer_client::{
     Wanted,
 };
 use coffer_proto::v1 as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{invalid, kind, remote_path, timestamp_ms, user_name, verification_failures};

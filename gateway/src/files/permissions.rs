@@ -9,7 +9,7 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::Role;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::permissions_service_server::PermissionsService;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coffer_service::status::status_with_retry;
+use coffer_service::grpc::status::status_with_retry;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -254,7 +254,7 @@ pub(crate) fn overloaded(message: &str, pause: Duration) -> Status {
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
-    use coffer_service::status::{reason_of, retry_delay};
+    use coffer_service::grpc::status::{reason_of, retry_delay};
     use futures_util::FutureExt;
     use futures_util::future::join_all;
 

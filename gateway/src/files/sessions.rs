@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use coffer_client::{BearerToken, ClientError, CustodySession, Engine, Session, TokenCheck};
 use coffer_model::session::{CertificateHash, SESSION_MS_MAX};
-use coffer_service::audit::note;
+use coffer_service::observe::audit::note;
 use tonic::{Request, Status};
 
 use super::answers::{refusal, unauthenticated};
@@ -161,7 +161,7 @@ fn bearer_token<T>(request: &Request<T>) -> Result<BearerToken, Status> {
 
 #[cfg(test)]
 mod tests {
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

@@ -14,7 +14,7 @@ use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::v1::login_service_server::LoginService;
-use coffer_service::status::{reason_of, status};
+use coffer_service::grpc::status::{reason_of, status};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 

@@ -17,11 +17,10 @@ use coffer_client::progress::Report;
 use coffer_client::{ClientError, PieceStream};
 use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
-use coffer_service::caller::for_present_caller;
-use coffer_service::metrics::Metrics;
-use coffer_service::status::status;
-use futures_util::StreamExt;
-use futures_util::stream;
+use coffer_service::grpc::caller::for_present_caller;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::metrics::Metrics;
+use futures_util::{StreamExt, stream};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
@@ -325,7 +324,7 @@ fn new_id() -> Result<String, Status> {
 mod tests {
     use coffer_client::progress::Transfer;
     use coffer_model::hash::Hash;
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use coffer_model::encoding::{decode, encode};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_service::audit::{Batch, Outbox, Series};
-use coffer_service::call::contained;
+use coffer_service::grpc::call::contained;
+use coffer_service::observe::audit::{Batch, Outbox, Series};
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use coffer_model::audit::SealChain;
 use coffer_model::hash::Hash;
-use coffer_service::audit::Series;
+use coffer_service::observe::audit::Series;
 use rustix::fs::statvfs;
 use serde::Deserialize;
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use coffer_metadata_core::query;
 use coffer_model::id::InodeId;
 use coffer_model::object::Kind;
-use coffer_service::audit::{Complete, Event, Objects};
+use coffer_service::observe::audit::{Complete, Event, Objects};
 
 use crate::store::{Store, View};
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use coffer_service::audit::{Batch, Series};
+use coffer_service::observe::audit::{Batch, Series};
 
 /// Runs of processes that are remembered; those that were silent for longest are forgotten.
 const RUNS_MAX: usize = 4096;

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use coffer_service::audit::Series;
+use coffer_service::observe::audit::Series;
 use rustix::fs::statvfs;
 
 /// Below this part of the volume, in percent, nothing is written of what was only looked at.

@@ -3,7 +3,7 @@
 use std::io::{self, BufRead};
 use std::path::Path;
 
-use coffer_service::audit::Series;
+use coffer_service::observe::audit::Series;
 
 use super::files::{Stored, Timed, stored};
 

@@ -9,12 +9,11 @@ use coffer_model::audit::EventQuery;
 use coffer_model::id::{MemberId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::signing::{PublicKey, Signature};
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::audit_service_server::AuditService;
-use coffer_proto::{EVENT_FILTERS_MAX, EVENTS_PER_PAGE};
-use coffer_service::audit::{Series, note, note_of};
-use coffer_service::status::status;
+use coffer_proto::{EVENT_FILTERS_MAX, EVENTS_PER_PAGE, v1 as pb};
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{Series, note, note_of};
 use serde::Deserialize;
 use tonic::{Code, Request, Response, Status};
 

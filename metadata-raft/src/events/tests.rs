@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coffer_model::audit::{EventQuery, SealChain};
 use coffer_model::hash::Hash;
-use coffer_service::audit::{Batch, Series};
+use coffer_service::observe::audit::{Batch, Series};
 use serde_json::Value;
 
 use super::files::stored;

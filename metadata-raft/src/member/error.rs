@@ -6,11 +6,11 @@ use std::path::PathBuf;
 
 use coffer_join::token::TokenError;
 use coffer_model::id::MemberId;
-use coffer_service::channel::ChannelError;
-use coffer_service::identity::IdentityError;
-use coffer_service::process_id::ProcessId;
+use coffer_service::grpc::channel::ChannelError;
+use coffer_service::grpc::watch::WatchError;
 use coffer_service::tls::TlsError;
-use coffer_service::watch::WatchError;
+use coffer_service::tls::identity::IdentityError;
+use coffer_service::tls::process_id::ProcessId;
 
 use crate::group::GroupError;
 use crate::opaque::SetupError;

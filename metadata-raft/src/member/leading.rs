@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 
 use coffer_metadata_core::{Command, query};
 use coffer_model::log::SystemOp;
-use coffer_service::health::Health;
-use coffer_service::metrics::IntCounter;
+use coffer_service::observe::metrics::IntCounter;
+use coffer_service::process::health::Health;
 use tokio_util::sync::CancellationToken;
 
 use crate::access::MemberContext;

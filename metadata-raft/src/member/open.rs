@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::process_id::process_of_certificate;
+use coffer_service::tls::identity::ProcessIdentity;
+use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 
 use super::MemberError;

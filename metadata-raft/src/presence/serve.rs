@@ -13,15 +13,14 @@ use coffer_model::session::SessionProof;
 use coffer_model::signing::PublicKey;
 use coffer_model::text::one_line;
 use coffer_proto::internal::ServedSession;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::v1::peers_service_server::PeersService;
 use coffer_proto::{
-    ADDRESSES_PER_PEER, FILES_PER_FIND, FILES_PER_PEER, PAGE_SIZE_MAX, SESSIONS_PER_FEED,
+    ADDRESSES_PER_PEER, FILES_PER_FIND, FILES_PER_PEER, PAGE_SIZE_MAX, SESSIONS_PER_FEED, v1 as pb,
 };
-use coffer_service::audit::{Note, note_of};
-use coffer_service::peer_certificate::names_session;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{Note, note_of};
+use coffer_service::tls::peer_certificate::names_session;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::broadcast::error::RecvError;
@@ -68,8 +67,8 @@ struct Caller {
 }
 
 fn client(
-    channel: coffer_service::channel::Channel,
-) -> PeersServiceClient<coffer_service::channel::Channel> {
+    channel: coffer_service::grpc::channel::Channel,
+) -> PeersServiceClient<coffer_service::grpc::channel::Channel> {
     PeersServiceClient::new(channel)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coffer_proto::internal as pb;
 use coffer_proto::internal::snapshot_service_server::SnapshotService;
-use coffer_service::status::{status, status_with_retry};
+use coffer_service::grpc::status::{status, status_with_retry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};

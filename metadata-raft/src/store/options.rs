@@ -1,7 +1,7 @@
 //! How RocksDB is set up, and why.
 
 use coffer_metadata_core::Table;
-use coffer_service::memory::cache_bytes;
+use coffer_service::process::memory::cache_bytes;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, DBRecoveryMode, Options,
 };

@@ -19,20 +19,19 @@ use coffer_model::share::{Release, ShareProof};
 use coffer_model::signing::{Domain, Signature};
 use coffer_model::ticket::{Grant, Ticket};
 use coffer_model::time::LogTime;
-use coffer_proto::internal as wire;
 use coffer_proto::internal::member_service_server::{MemberService, MemberServiceServer};
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::internal::sibling_service_server::SiblingService;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
-use coffer_service::health::is_ready;
-use coffer_service::moved::Moved;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
-use coffer_service::server::calling_process;
-use coffer_service::status::{reason_of, status};
+use coffer_proto::{internal as wire, v1 as pb};
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::server::calling_process;
+use coffer_service::grpc::status::{reason_of, status};
+use coffer_service::process::health::is_ready;
 use coffer_service::tls::TlsFiles;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::process_id::ProcessId;
 use tempfile::TempDir;
 use tokio::task::JoinHandle as Task;
 use tonic::metadata::MetadataValue;
@@ -40,8 +39,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
 use super::*;
-use crate::clock::HOLD_MS;
-use crate::clock::now_unix_ms;
+use crate::clock::{HOLD_MS, now_unix_ms};
 use crate::kit::{self, Key, START, administrator, chunk, ids};
 
 /// Long enough for anything that is not stuck.

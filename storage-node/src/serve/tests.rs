@@ -9,14 +9,13 @@ use coffer_model::layout::Layout;
 use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
 use coffer_model::signing::{Domain, Signer};
 use coffer_model::ticket::{Grant, Ticket};
-use coffer_service::metrics::Metrics;
-use coffer_service::status::reason_of;
+use coffer_service::grpc::status::reason_of;
+use coffer_service::observe::metrics::Metrics;
 use tempfile::TempDir;
 use tonic::metadata::MetadataValue;
 
 use super::*;
-use crate::clock::HOLD_MS;
-use crate::clock::now_unix_ms;
+use crate::clock::{HOLD_MS, now_unix_ms};
 use crate::kit::{self, CLUSTER, Key, NODE, Opened, START, checked, chunk, ids};
 use crate::store::Sizes;
 use crate::store::platter::{Fault, Platter};

@@ -23,7 +23,7 @@ use coffer_model::signing::{Domain, Signature, Signer};
 use coffer_model::time::LogTime;
 use coffer_proto::internal as wire;
 use coffer_proto::internal::member_service_server::MemberService;
-use coffer_service::process_id::ProcessId;
+use coffer_service::tls::process_id::ProcessId;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 

@@ -3,17 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
-use std::fmt;
-use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::Duration;
+use std::{fmt, io};
 
 use bytes::{Bytes, BytesMut};
 use coffer_history::Numbers;
-use coffer_service::channel::Channel;
-use coffer_service::process_id::ProcessId;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::tls::process_id::ProcessId;
 use http::{Request, Response};
 use http_body::Frame;
 use hyper_util::rt::TokioIo;

@@ -11,8 +11,8 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::proposal::{Proposal, ProposalError, Proposed, Review};
 use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_service::files::write_atomically;
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::one_box::{CA_FILE, OneBoxCa};
+use coffer_service::tls::ca::{CA_FILE, OneBoxCa};
+use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::read_certificates;
 use serde_json::json;
 

@@ -21,11 +21,11 @@ use coffer_model::name::FileName;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
 use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::pieces::{self, attach};
-use coffer_service::process_id::ProcessId;
-use coffer_service::server::{GrpcServer, ServerLimits};
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::pieces::{self, attach};
+use coffer_service::grpc::server::{GrpcServer, ServerLimits};
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
     ClientAuth, LiveTls, client_config_without_certificate, read_certificates,
 };

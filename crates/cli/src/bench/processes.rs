@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use coffer_service::channel::Channel;
-use coffer_service::health::is_ready;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::process::health::is_ready;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 

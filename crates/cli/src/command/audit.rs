@@ -14,7 +14,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::Op;
 use coffer_model::text::one_line;
 use coffer_proto::v1::GetStatusResponse;
-use coffer_service::metrics::snake_case;
+use coffer_service::observe::metrics::snake_case;
 use jiff::Zoned;
 use serde_json::{Value, json};
 

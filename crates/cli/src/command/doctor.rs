@@ -4,7 +4,7 @@
 use anyhow::Result;
 use coffer_client::way_out;
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
-use coffer_service::shown::ShownError;
+use coffer_service::grpc::probe::ShownError;
 use coffer_service::tls::Validity;
 use serde_json::{Value, json};
 

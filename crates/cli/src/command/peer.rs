@@ -7,8 +7,8 @@ use anyhow::{Context, Result};
 use coffer_client::{ClientError, Session};
 use coffer_peer::{PORT, PeerError, PeerOptions, Ready, announce_gateway};
 use coffer_proto::v1::watch_peers_response::Event;
-use coffer_service::shutdown::Shutdown;
-use coffer_service::telemetry::{self, LogFormat};
+use coffer_service::observe::telemetry::{self, LogFormat};
+use coffer_service::process::shutdown::Shutdown;
 use rustix::system::uname;
 
 use super::path::path;

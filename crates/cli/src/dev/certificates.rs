@@ -6,8 +6,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::one_box::renewal::Present;
-use coffer_service::one_box::{CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
+use coffer_service::tls::ca::renewal::Present;
+use coffer_service::tls::ca::{CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
 
 use crate::founding::load;
 use crate::output;

@@ -3,7 +3,7 @@
 
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
-use coffer_service::channel::host_of;
+use coffer_service::grpc::channel::host_of;
 
 use super::{Finding, Level, listed, output};
 

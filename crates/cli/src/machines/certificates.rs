@@ -18,9 +18,9 @@ use anyhow::{Context, Result, bail, ensure};
 use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::encoding::decode;
 use coffer_service::files::write_atomically;
-use coffer_service::one_box::renewal::Present;
-use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
-use coffer_service::process_id::ProcessId;
+use coffer_service::tls::ca::renewal::Present;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
+use coffer_service::tls::process_id::ProcessId;
 use serde_json::json;
 
 use crate::args::Global;

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::one_box::OneBoxCa;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::identity::ProcessIdentity;
 
 use crate::founding::{OPAQUE_FILE, Role, new_gateway};
 use crate::machines::{Machine, PORTS};

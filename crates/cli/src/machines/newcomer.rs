@@ -9,7 +9,7 @@ use coffer_client::contact::StateDir;
 use coffer_model::encoding::encode;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::one_box::OneBoxCa;
+use coffer_service::tls::ca::OneBoxCa;
 use serde_json::json;
 use zeroize::Zeroizing;
 

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context, Result, bail};
-use coffer_service::channel::host_of;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use coffer_service::grpc::channel::host_of;
 use serde::{Deserialize, Serialize};
 
 use crate::founding::{CLUSTER_FILE, MACHINES_FILE};

@@ -14,7 +14,7 @@ use coffer_model::receipt::Receipt;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::Code;
 
 use super::{MIB, World, noise, path, put, read};
@@ -24,8 +24,7 @@ use crate::options::PutOptions;
 use crate::resolve::attrs_and_head;
 use crate::session::Session;
 use crate::state::SessionFile;
-use crate::verify::Proven;
-use crate::verify::object_query;
+use crate::verify::{Proven, object_query};
 
 fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Tampered { .. }))

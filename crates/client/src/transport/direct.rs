@@ -20,11 +20,11 @@ use coffer_model::id::{ChunkId, ClusterId, NodeId};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::text::one_line;
 use coffer_proto::v1 as pb;
-use coffer_service::channel::{Channel, ChannelOptions, connect, connect_lazy, host_of};
-use coffer_service::process_id::ProcessId;
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::status;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect, connect_lazy, host_of};
+use coffer_service::grpc::status::status;
+use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::client_config_without_certificate;
+use coffer_service::tls::process_id::ProcessId;
 use coffer_spread::{Check, Connections, Failure, Node, Spread, View};
 use futures_util::future::join_all;
 use rustls::ClientConfig;
@@ -34,9 +34,8 @@ use tokio::time::timeout;
 use tonic::metadata::{BinaryMetadataValue, MetadataValue};
 use tonic::{Code, Status};
 
-use crate::transport::addresses;
 use crate::transport::gateway::GatewayTransport;
-use crate::transport::{Credentials, Reach, Transport};
+use crate::transport::{Credentials, Reach, Transport, addresses};
 
 /// How long a call waits at most to learn whether nodes are within reach, before it goes through the gateway.
 const WAIT_MAX: Duration = Duration::from_millis(150);

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
-use coffer_service::channel::{Channel, host_of};
+use coffer_service::grpc::channel::{Channel, host_of};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tonic::Status;

@@ -4,9 +4,9 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coffer_service::call::contained;
-use coffer_service::retry::{Backoff, Jitter, Verdict};
-use coffer_service::status::reason_of;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
+use coffer_service::grpc::status::reason_of;
 use tonic::Status;
 
 use crate::error::is_snapshot_gone;

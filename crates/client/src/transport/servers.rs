@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
-use coffer_service::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
-use coffer_service::status::{is_retryable, reason_of, status};
+use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
+use coffer_service::grpc::status::{is_retryable, reason_of, status};
 use rustls::ClientConfig;
 use tonic::{Code, Status};
 

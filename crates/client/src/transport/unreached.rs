@@ -4,8 +4,8 @@ use std::error::Error;
 use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
-use coffer_service::shown::{ShownError, distrust};
-use coffer_service::status::{cause_of, reason_of, status};
+use coffer_service::grpc::probe::{ShownError, distrust};
+use coffer_service::grpc::status::{cause_of, reason_of, status};
 use tonic::{Code, Status};
 
 /// The reason of a failure that stays until somebody does something.

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use coffer_service::health::PLAIN_CONNECTIONS_MAX;
+use coffer_service::process::health::PLAIN_CONNECTIONS_MAX;
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};

@@ -18,11 +18,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use coffer_service::channel::{Channel, ChannelOptions, ClientTls, connect_lazy};
-use coffer_service::health::Health;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
-use coffer_service::server::{ConnectionInfo, GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::channel::{Channel, ChannelOptions, ClientTls, connect_lazy};
+use coffer_service::grpc::server::{ConnectionInfo, GrpcServer, ServerLimits, ServerStats};
+use coffer_service::process::health::Health;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsFiles};
 use tempfile::TempDir;
 use tokio::net::TcpListener;

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 
-use coffer_service::process_id::process_of_certificate;
+use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::read_certificates;
 
 use super::*;

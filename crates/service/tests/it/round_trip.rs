@@ -6,7 +6,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use coffer_service::channel::{ConnectError, connect};
+use coffer_service::grpc::channel::{ConnectError, connect};
 use coffer_service::tls::{client_config, client_config_without_certificate, read_certificates};
 
 use super::*;
@@ -224,7 +224,7 @@ async fn health_can_be_asked_without_tls_and_nothing_else_can() {
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{addr}")).unwrap();
     let channel = Channel::from(endpoint.connect_lazy());
     assert_eq!(check(channel.clone()).await.unwrap(), NOT_SERVING);
-    let alive = HealthCheckRequest { service: coffer_service::health::ALIVE.to_owned() };
+    let alive = HealthCheckRequest { service: coffer_service::process::health::ALIVE.to_owned() };
     let answer = HealthClient::new(channel.clone()).check(alive).await.unwrap();
     assert_eq!(answer.into_inner().status, SERVING);
     health.set_serving().await;
@@ -291,8 +291,9 @@ async fn fetch(addr: std::net::SocketAddr, path: &str) -> String {
 
 #[tokio::test]
 async fn metrics_are_scraped_over_plain_http() {
-    let shutdown = coffer_service::shutdown::Shutdown::new();
-    let metrics = coffer_service::metrics::Metrics::new("worker", [], ["SESSION_CLOSED"]).unwrap();
+    let shutdown = coffer_service::process::shutdown::Shutdown::new();
+    let metrics =
+        coffer_service::observe::metrics::Metrics::new("worker", [], ["SESSION_CLOSED"]).unwrap();
     let health = Health::new().await.with_metrics(metrics);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap();

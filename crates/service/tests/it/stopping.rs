@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use coffer_service::status::is_retryable;
+use coffer_service::grpc::status::is_retryable;
 use tokio_stream::StreamExt;
 use tokio_util::task::TaskTracker;
 

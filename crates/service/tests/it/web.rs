@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coffer_service::server::Origin;
+use coffer_service::grpc::server::Origin;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

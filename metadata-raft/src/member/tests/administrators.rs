@@ -13,7 +13,7 @@ type Answer = Result<u64, Status>;
 /// A group with somebody who speaks to its administrators' service.
 struct Office {
     group: TestGroup,
-    client: AdminServiceClient<coffer_service::channel::Channel>,
+    client: AdminServiceClient<coffer_service::grpc::channel::Channel>,
 }
 
 impl Office {

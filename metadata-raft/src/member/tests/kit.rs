@@ -27,19 +27,18 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 use coffer_model::session::{Certificate, PROOF_HEADER, Scope, SessionProof};
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer, signed_bytes};
 use coffer_model::time::LogTime;
-use coffer_proto::internal as internal_pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_proto::{internal as internal_pb, v1 as pb};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::moved::Moved;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
-use coffer_service::status::is_retryable;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::status::is_retryable;
+use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::client_config;
+use coffer_service::tls::process_id::ProcessId;
 use ed25519_dalek::{Signer as _, SigningKey};
 use opaque_ke::rand::rngs::OsRng;
 use opaque_ke::{
@@ -734,7 +733,8 @@ fn config_of(
     let path = |name: &str| dir.join(name);
     let data_dir = path(&format!("data-{number}"));
     let identity =
-        coffer_service::identity::ProcessIdentity::load_or_create(&data_dir, ROLE, None).unwrap();
+        coffer_service::tls::identity::ProcessIdentity::load_or_create(&data_dir, ROLE, None)
+            .unwrap();
     let tls = authority.issue_into(&path(&format!("tls-{number}")), &[], identity.process_id());
     Config {
         listen,

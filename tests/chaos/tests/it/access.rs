@@ -8,8 +8,8 @@ use coffer_chaos::Cluster;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
 use coffer_proto::v1::permissions_service_client::PermissionsServiceClient;
-use coffer_service::channel::Channel;
-use coffer_service::status::reason_of;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::reason_of;
 use pb::AccessRole::{Admin, Reader, Writer};
 use tonic::{Code, Status};
 

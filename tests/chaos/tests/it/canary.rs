@@ -9,10 +9,9 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use coffer_chaos::Cluster;
-use coffer_proto::MESSAGE_BYTES_MAX;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
-use coffer_service::channel::Channel;
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::channel::Channel;
 use opentelemetry_proto::tonic::collector::logs::v1::logs_service_server::{
     LogsService, LogsServiceServer,
 };

@@ -7,7 +7,7 @@ use coffer_crypto::sign::SessionKey;
 use coffer_model::id::ClusterId;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
-use coffer_service::channel::Channel;
+use coffer_service::grpc::channel::Channel;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 

@@ -9,12 +9,11 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use bytes::Bytes;
 use coffer_chaos::{Cluster, coffer_binary};
-use coffer_proto::MESSAGE_BYTES_MAX;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
-use coffer_service::channel::Channel;
-use coffer_service::status::reason_of;
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::reason_of;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 

@@ -7,7 +7,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::v1::permissions_service_client::PermissionsServiceClient;
 use coffer_proto::v1::send_message_request::Content;
-use coffer_service::channel::Channel;
+use coffer_service::grpc::channel::Channel;
 
 use crate::api::channel;
 use crate::files::{files, get, put, reason, register, with_token};

@@ -10,7 +10,7 @@ use coffer_model::encoding::decode;
 use coffer_model::id::ClusterId;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_service::channel::Channel;
+use coffer_service::grpc::channel::Channel;
 
 use crate::api::{channel, cluster_id};
 

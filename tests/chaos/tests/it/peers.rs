@@ -14,9 +14,9 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
-use coffer_service::channel::{ChannelOptions, connect};
-use coffer_service::peer_certificate::{PEER_SERVER_NAME, peer_certificate_into};
-use coffer_service::server::{GrpcServer, ServerLimits};
+use coffer_service::grpc::channel::{ChannelOptions, connect};
+use coffer_service::grpc::server::{GrpcServer, ServerLimits};
+use coffer_service::tls::peer_certificate::{PEER_SERVER_NAME, peer_certificate_into};
 use coffer_service::tls::{
     ClientAuth, LiveTls, client_config_without_certificate, read_certificates,
 };
@@ -248,7 +248,7 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
 async fn honest_machine(
     session: &coffer_client::Session,
     file: pb::VersionOfFile,
-) -> coffer_service::channel::Channel {
+) -> coffer_service::grpc::channel::Channel {
     loop {
         let request = pb::FindSourcesRequest { files: vec![file.clone()], fetching: false };
         let found = session.find_sources(request).await.unwrap();

@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use coffer_chaos::{Cluster, wait_for};
-use coffer_service::one_box::renewal::Present;
-use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
+use coffer_service::tls::ca::renewal::Present;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
 
 use crate::machines::{Machines, NAMES, copy_over};
 

@@ -14,8 +14,8 @@ use coffer_model::encoding::decode;
 use coffer_model::id::ClusterId;
 use coffer_model::text::one_line;
 use coffer_proto::v1::{GetDescriptorRequest, GetStatusResponse};
-use coffer_service::channel::host_of;
-use coffer_service::shown::shown_certificate;
+use coffer_service::grpc::channel::host_of;
+use coffer_service::grpc::probe::shown_certificate;
 use coffer_service::tls::read_certificates;
 use tokio::net::{TcpStream, lookup_host};
 

@@ -6,7 +6,7 @@ use coffer_model::bundle::{Outcomes, Submission};
 use coffer_model::encoding::decode;
 use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use prost::Message as _;
 use tonic::{Code, Status};
 

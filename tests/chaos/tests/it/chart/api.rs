@@ -7,8 +7,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Context, Result, ensure};
 use coffer_chaos::noise;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::process_id::ProcessId;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};

@@ -5,18 +5,17 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{io, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::{coffer_binary, wait_for};
-use coffer_service::health::{ALIVE, READY};
+use coffer_service::process::health::{ALIVE, READY};
 use rustix::fs::{Gid, Uid};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;

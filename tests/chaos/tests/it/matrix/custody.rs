@@ -8,12 +8,11 @@ use anyhow::{Context, Result};
 use bytes::Bytes;
 use coffer_history::entries::Act;
 use coffer_proto::MESSAGE_BYTES_MAX;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
 use coffer_proto::v1::get_response::Content;
-use coffer_proto::v1::{get_stream_response, put_request, put_stream_request};
-use coffer_service::channel::Channel;
-use coffer_service::status::is_retryable;
+use coffer_proto::v1::{self as pb, get_stream_response, put_request, put_stream_request};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::is_retryable;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 

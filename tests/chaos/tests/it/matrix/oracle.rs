@@ -14,8 +14,8 @@ use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::internal::{FeedRow, PullChunksRequest, ReadRowsRequest};
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
-use coffer_service::status::{is_retryable, reason_of};
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::status::{is_retryable, reason_of};
 use coffer_service::tls::{TlsFiles, client_config};
 
 use super::ledger::{Failed, Ledger, Way, Why};

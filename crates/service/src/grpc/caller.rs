@@ -1,0 +1,273 @@
+//! Who calls: the address a call came from before anybody passed it on, the program that made it, and the trace it belongs
+//! to. A process that calls others while it handles a call names them, in the headers `coffer-caller`, `coffer-program` and
+//! `traceparent`; the first two are believed of gateways and metadata members, which show a certificate.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use http::header::USER_AGENT;
+use http::{HeaderMap, HeaderValue, Request};
+
+use crate::grpc::server::ConnectionInfo;
+use crate::observe::audit::Note;
+use crate::observe::trace::{self, TraceId};
+
+/// Names the caller's address to who is called.
+const CALLER_HEADER: &str = "coffer-caller";
+/// Names the caller's program.
+const PROGRAM_HEADER: &str = "coffer-program";
+/// By which proxies for HTTP name the addresses that a request came through.
+const FORWARDED_FOR: &str = "x-forwarded-for";
+/// The roles that are believed.
+const BELIEVED: [&str; 2] = ["gateway", "metadata"];
+/// What a program says of itself is cut after so many characters.
+const PROGRAM_CHARS_MAX: usize = 64;
+
+tokio::task_local! {
+    static CALLER: Caller;
+}
+
+/// Who made a call first, and what it belongs to.
+#[derive(Clone, Debug)]
+pub(crate) struct Caller {
+    /// Where the call came from first; none where its connection is not known.
+    pub(crate) address: Option<IpAddr>,
+    /// Whether the connection comes from there.
+    pub(crate) is_direct: bool,
+    /// What the program says of itself.
+    pub(crate) program: Option<Arc<str>>,
+    /// The trace that the call belongs to.
+    pub(crate) trace: TraceId,
+    /// What the audit log will say of it.
+    pub(crate) note: Note,
+}
+
+impl Caller {
+    /// Who sent this request. `proxies` are the networks whose word is taken for where a request came from; `exported` is the
+    /// trace where there is a span for the call.
+    pub(crate) fn of<B>(
+        request: &Request<B>,
+        proxies: &[Network],
+        exported: Option<TraceId>,
+    ) -> Self {
+        let headers = request.headers();
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let role =
+            connection.and_then(ConnectionInfo::peer).map(crate::tls::process_id::ProcessId::role);
+        let is_believed = role.is_some_and(|role| BELIEVED.contains(&role));
+        let direct = connection.and_then(ConnectionInfo::remote_addr);
+        let direct = direct.map(|direct| direct.ip().to_canonical());
+        let named = named(headers).filter(|_| is_believed);
+        let is_direct = named.is_none();
+        let address = named.or_else(|| Some(behind_proxies(direct?, headers, proxies)));
+        let is_direct = is_direct && address == direct;
+        let program = headers.get(PROGRAM_HEADER).filter(|_| is_believed);
+        let program = program.or_else(|| headers.get(USER_AGENT)).map(program_name);
+        let trace = exported.or_else(|| trace::named(headers)).unwrap_or_else(trace::new_id);
+        Self { address, is_direct, program, trace, note: Note::default() }
+    }
+
+    /// Runs `work` for this caller.
+    pub(crate) async fn scope<T>(self, work: impl Future<Output = T>) -> T {
+        CALLER.scope(self, work).await
+    }
+}
+
+/// The printable part of what a program says of itself.
+fn program_name(header: &HeaderValue) -> Arc<str> {
+    let printable = header.as_bytes().iter().filter(|byte| (b' '..=b'~').contains(byte));
+    printable.take(PROGRAM_CHARS_MAX).map(|byte| char::from(*byte)).collect::<String>().into()
+}
+
+/// Who sent a request, as far as that is known.
+pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<IpAddr> {
+    request.extensions().get::<Caller>()?.address
+}
+
+/// What counts as one caller where places are shared out: an address, or of IPv6 a network of 64 bits.
+pub fn network_of(address: IpAddr) -> IpAddr {
+    match address.to_canonical() {
+        IpAddr::V6(it) => IpAddr::V6(Ipv6Addr::from_bits(it.to_bits() & (u128::MAX << 64))),
+        v4 @ IpAddr::V4(_) => v4,
+    }
+}
+
+/// Does work that goes on by itself for whoever's call is being handled now, if there is one.
+pub fn for_present_caller<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
+    let caller = CALLER.try_with(Caller::clone).ok();
+    async move {
+        match caller {
+            Some(caller) => caller.scope(work).await,
+            None => work.await,
+        }
+    }
+}
+
+/// Says that another process has refused what the call that is being handled asked for, and has a line of its own.
+pub fn refused_elsewhere() {
+    // Work that belongs to no call has no line either.
+    let _ = CALLER.try_with(|caller| caller.note.decided_elsewhere());
+}
+
+/// Names the one whose call is being handled to who is called meanwhile, and the trace.
+pub(crate) fn pass_on(headers: &mut HeaderMap) {
+    let caller = CALLER.try_with(Caller::clone).ok();
+    trace::pass_on(headers, caller.as_ref().map(|caller| caller.trace));
+    let Some(caller) = caller else { return };
+    let address = caller.address.map(|address| HeaderValue::from_str(&address.to_string()));
+    if let Some(Ok(address)) = address {
+        headers.insert(CALLER_HEADER, address);
+    }
+    if let Some(Ok(program)) = caller.program.map(|program| HeaderValue::from_str(&program)) {
+        headers.insert(PROGRAM_HEADER, program);
+    }
+}
+
+fn named(headers: &HeaderMap) -> Option<IpAddr> {
+    parse(headers.get(CALLER_HEADER)?.to_str().ok()?)
+}
+
+/// The last address that is not a proxy's: those before it are what the caller says of itself.
+fn behind_proxies(direct: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
+    let is_proxy = |address: &IpAddr| proxies.iter().any(|network| network.contains(*address));
+    let mut caller = direct;
+    let lines: Vec<_> = headers.get_all(FORWARDED_FOR).iter().collect();
+    let given = lines.iter().rev().flat_map(|line| line.to_str().unwrap_or("").rsplit(','));
+    for text in given {
+        if !is_proxy(&caller) {
+            break;
+        }
+        match parse(text) {
+            Some(address) => caller = address,
+            None => break,
+        }
+    }
+    caller
+}
+
+fn parse(text: &str) -> Option<IpAddr> {
+    text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical())
+}
+
+/// The addresses that begin with the same bits, as in `10.0.0.0/8`. An address by itself is a network of one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Network {
+    first: IpAddr,
+    bits: u32,
+}
+
+/// Text that is no network.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("not a network: expected an address, or one with a number of bits, such as 10.0.0.0/8")]
+pub struct InvalidNetwork;
+
+impl Network {
+    /// The network of this many bits that an address is in; that of the address alone where it has fewer.
+    pub fn of(address: IpAddr, bits: u32) -> Self {
+        match address.to_canonical() {
+            IpAddr::V4(address) => {
+                let bits = bits.min(Ipv4Addr::BITS);
+                let rest = u32::MAX.checked_shr(bits).unwrap_or(0);
+                let first = Ipv4Addr::from_bits(address.to_bits() & !rest).into();
+                Self { first, bits }
+            }
+            IpAddr::V6(address) => {
+                let bits = bits.min(Ipv6Addr::BITS);
+                let rest = u128::MAX.checked_shr(bits).unwrap_or(0);
+                let first = Ipv6Addr::from_bits(address.to_bits() & !rest).into();
+                Self { first, bits }
+            }
+        }
+    }
+
+    /// Those who share an address with each other, as a rule: a /24 of IPv4, a /48 of IPv6.
+    pub fn around(address: IpAddr) -> Self {
+        let address = address.to_canonical();
+        Self::of(address, if address.is_ipv4() { 24 } else { 48 })
+    }
+
+    /// Whether the address is in the network.
+    pub fn contains(&self, address: IpAddr) -> bool {
+        let address = address.to_canonical();
+        address.is_ipv4() == self.first.is_ipv4() && Self::of(address, self.bits) == *self
+    }
+}
+
+impl fmt::Display for Network {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.first, self.bits)
+    }
+}
+
+impl FromStr for Network {
+    type Err = InvalidNetwork;
+
+    fn from_str(text: &str) -> Result<Self, InvalidNetwork> {
+        let (address, bits) = text
+            .trim()
+            .split_once('/')
+            .map_or((text, None), |(address, bits)| (address, Some(bits)));
+        let address: IpAddr = address.trim().parse().map_err(|_| InvalidNetwork)?;
+        let most = if address.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS };
+        let bits = match bits {
+            Some(bits) => bits.parse().ok().filter(|bits| *bits <= most).ok_or(InvalidNetwork)?,
+            None => most,
+        };
+        Ok(Self::of(address, bits))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn networks_are_read_and_hold_what_they_should() {
+        let network = |text: &str| text.parse::<Network>().unwrap();
+        assert_eq!(network("10.1.2.3/8").to_string(), "10.0.0.0/8");
+        assert_eq!(network("::1").to_string(), "::1/128");
+        for (text, address, holds) in [
+            ("10.0.0.0/8", "10.200.0.1", true),
+            ("10.0.0.0/8", "::ffff:10.0.0.1", true),
+            ("10.0.0.0/8", "11.0.0.1", false),
+            ("0.0.0.0/0", "11.0.0.1", true),
+            ("0.0.0.0/0", "2001:db8::1", false),
+            ("2001:db8::/32", "2001:db8:1::1", true),
+            ("192.0.2.7", "192.0.2.8", false),
+        ] {
+            assert_eq!(network(text).contains(address.parse().unwrap()), holds, "{text} {address}");
+        }
+        for text in ["", "10.0.0.0/33", "10.0.0/8", "::/129", "host/8", "10.0.0.0/-1"] {
+            assert_eq!(text.parse::<Network>(), Err(InvalidNetwork), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_a_program_says_of_itself_is_cut_to_what_can_be_printed() {
+        let header = HeaderValue::from_bytes(&[b"a\tb\xff", &[b'c'; 100][..]].concat()).unwrap();
+        assert_eq!(&*program_name(&header), format!("ab{}", "c".repeat(62)));
+    }
+
+    #[test]
+    fn only_proxies_are_believed_where_a_call_came_from() {
+        let proxies: Vec<Network> = vec!["10.0.0.0/8".parse().unwrap()];
+        for (direct, given, expected) in [
+            ("192.0.2.1", "198.51.100.1", "192.0.2.1"),
+            ("10.0.0.1", "198.51.100.1", "198.51.100.1"),
+            // What the caller wrote itself comes first, and does not count.
+            ("10.0.0.1", "127.0.0.1, 198.51.100.1", "198.51.100.1"),
+            ("10.0.0.1", "127.0.0.1, 198.51.100.1, 10.0.0.2", "198.51.100.1"),
+            ("10.0.0.1", "198.51.100.1, somebody", "10.0.0.1"),
+            ("10.0.0.1", "", "10.0.0.1"),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(FORWARDED_FOR, given.parse().unwrap());
+            let caller = behind_proxies(direct.parse().unwrap(), &headers, &proxies);
+            assert_eq!(caller.to_string(), expected, "{direct} {given}");
+        }
+    }
+}

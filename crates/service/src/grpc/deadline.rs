@@ -1,0 +1,115 @@
+//! Calls that are not answered by their deadline, which the client names in a header: they are ended here, a
+//! moment before tonic would do it. It says `Cancelled` then, which to a client means that it gave up by itself.
+
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use http::{HeaderMap, Request, Response};
+use tokio::time::timeout;
+use tonic::Code;
+use tonic::body::Body;
+use tower::Service;
+
+use crate::grpc::status::status;
+
+/// gRPC's own header for how long a call may take.
+const TIMEOUT_HEADER: &str = "grpc-timeout";
+/// The most digits its number has.
+const DIGITS_MAX: usize = 8;
+/// How much earlier than tonic a call is ended: the clock of its timers goes by milliseconds.
+pub(crate) const LEAD: Duration = Duration::from_millis(2);
+
+/// A service whose answers begin in time, or are that it was too late.
+#[derive(Clone, Debug)]
+pub(crate) struct InTime<S> {
+    inner: S,
+    /// The server's own limit.
+    limit: Option<Duration>,
+}
+
+impl<S> InTime<S> {
+    pub(crate) const fn new(inner: S, limit: Option<Duration>) -> Self {
+        Self { inner, limit }
+    }
+}
+
+impl<S> Service<Request<Body>> for InTime<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let asked = asked(request.headers()).map(|asked| asked.saturating_sub(LEAD));
+        let limit = asked.into_iter().chain(self.limit).min();
+        let answered = self.inner.call(request);
+        let Some(limit) = limit else { return Box::pin(answered) };
+        // The time runs from here on, and not from when the answer is first waited for.
+        let answered = timeout(limit, answered);
+        Box::pin(async move {
+            answered.await.unwrap_or_else(|_| {
+                let text = "the call was not answered by its deadline";
+                Ok(status(Code::DeadlineExceeded, "DEADLINE_PASSED", text, &[]).into_http())
+            })
+        })
+    }
+}
+
+/// How long the client says that the call may take. What cannot be read is no limit, as with tonic.
+pub(crate) fn asked(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(TIMEOUT_HEADER)?.to_str().ok()?;
+    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    if number.len() > DIGITS_MAX || !number.bytes().all(|byte| byte.is_ascii_digit()) {
+        return None;
+    }
+    let number: u64 = number.parse().ok()?;
+    Some(match unit {
+        "H" => Duration::from_secs(number * 3600),
+        "M" => Duration::from_secs(number * 60),
+        "S" => Duration::from_secs(number),
+        "m" => Duration::from_millis(number),
+        "u" => Duration::from_micros(number),
+        "n" => Duration::from_nanos(number),
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn deadlines_are_read_as_grpc_writes_them() {
+        let rows = [
+            ("2H", Some(Duration::from_secs(7200))),
+            ("3M", Some(Duration::from_secs(180))),
+            ("99999999S", Some(Duration::from_secs(99_999_999))),
+            ("50m", Some(Duration::from_millis(50))),
+            ("7u", Some(Duration::from_micros(7))),
+            ("0n", Some(Duration::ZERO)),
+            ("100000000S", None),
+            ("+5S", None),
+            ("5", None),
+            ("S", None),
+            ("", None),
+            ("5 s", None),
+        ];
+        for (text, expected) in rows {
+            let headers = [(TIMEOUT_HEADER.parse().unwrap(), text.parse().unwrap())];
+            assert_eq!(asked(&HeaderMap::from_iter(headers)), expected, "{text:?}");
+        }
+        assert_eq!(asked(&HeaderMap::new()), None);
+    }
+}

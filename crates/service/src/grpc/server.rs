@@ -1,0 +1,345 @@
+//! The gRPC server of a process: it accepts, shakes hands, and hands ready connections to tonic.
+//!
+//! tonic's own TLS cannot change its certificates, so the handshake is ours. There is no plain-text
+//! mode; only health and metrics have one ([`crate::process::health::Health::serve_plain`]).
+
+mod accept;
+mod limits;
+mod stream;
+mod web;
+
+use std::fmt;
+use std::future::{Ready, pending, ready};
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll};
+
+use futures_util::future::Either;
+use http::header::CONTENT_TYPE;
+use http::{Method, Request, Response, StatusCode};
+use rustix::process::{Resource, getrlimit};
+use tokio::net::TcpListener;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::time::sleep;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::transport::Server;
+use tonic::transport::server::{TcpConnectInfo, TlsConnectInfo};
+use tonic_web::GrpcWebLayer;
+use tower::{Service, ServiceBuilder};
+
+use self::accept::{Addresses, ConnectionAcceptor};
+pub use self::limits::ServerLimits;
+pub use self::web::{NoOrigin, Origin};
+use crate::grpc::deadline::InTime;
+use crate::grpc::pace::{Paced, Traffic};
+use crate::observe::metrics::{Metrics, MetricsError, Sample};
+use crate::tls::LiveTls;
+use crate::tls::process_id::ProcessId;
+
+/// The largest HTTP/2 frame, on either side: one frame for a large message costs least.
+pub const FRAME_BYTES_MAX: u32 = 1 << 20;
+/// What may be under way to us on one stream, on either side.
+pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// What may be under way to us on one connection, on either side.
+pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// Headers of a request in all. Ours are small; the largest is a proof of a session.
+const HEADER_BYTES_MAX: u32 = 32 << 10;
+
+/// What a server has seen since it was made, for metrics.
+#[derive(Debug, Default)]
+pub struct ServerStats {
+    /// Connections that became ready.
+    pub connections_ready: AtomicU64,
+    /// Connections closed because there were too many.
+    pub connections_refused: AtomicU64,
+    /// Connections that were not ready in time, or whose certificate was refused.
+    pub handshakes_failed: AtomicU64,
+    /// Connections that were closed because they were not used.
+    pub connections_idle: AtomicU64,
+    /// Connections that were closed because their client stopped halfway, left answers lying, or sent
+    /// frames that led to nothing.
+    pub connections_stuck: AtomicU64,
+    /// The places for connections of each server that counts here, and how many there are in all.
+    places: Mutex<Vec<(Arc<Semaphore>, usize)>>,
+}
+
+impl ServerStats {
+    /// What servers will see that are [made with it](GrpcServer::with_stats), shown in `metrics`.
+    pub fn shown_in(metrics: &Metrics) -> Result<Arc<Self>, MetricsError> {
+        let stats = Arc::<Self>::default();
+        let shown = Arc::clone(&stats);
+        let help = "Connections by what became of them";
+        metrics.counted("coffer_connections_total", help, &["outcome"], move || {
+            let outcomes = [
+                ("ready", &shown.connections_ready),
+                ("refused", &shown.connections_refused),
+                ("handshake_failed", &shown.handshakes_failed),
+                ("idle", &shown.connections_idle),
+                ("stuck", &shown.connections_stuck),
+            ];
+            let sample = |(outcome, count): (&str, &AtomicU64)| {
+                let count = u32::try_from(count.load(Ordering::Relaxed)).unwrap_or(u32::MAX);
+                Sample { labels: vec![outcome.to_owned()], value: count.into() }
+            };
+            outcomes.into_iter().map(sample).collect()
+        })?;
+        let shown = Arc::clone(&stats);
+        metrics.limit("connections", move || {
+            let places = shown.places.lock().unwrap_or_else(PoisonError::into_inner);
+            let all: usize = places.iter().map(|(_, all)| all).sum();
+            let free: usize = places.iter().map(|(places, _)| places.available_permits()).sum();
+            (all.saturating_sub(free), all)
+        });
+        Ok(stats)
+    }
+}
+
+/// What is known of the connection a request came on; it is among the request's extensions.
+#[derive(Clone)]
+pub struct ConnectionInfo {
+    tls: TlsConnectInfo<TcpConnectInfo>,
+    peer: Option<ProcessId>,
+    traffic: Arc<Traffic>,
+}
+
+impl ConnectionInfo {
+    /// Where the connection comes from.
+    pub fn remote_addr(&self) -> Option<SocketAddr> {
+        self.tls.get_ref().remote_addr()
+    }
+
+    /// Who the peer's certificate says it is.
+    pub const fn peer(&self) -> Option<&ProcessId> {
+        self.peer.as_ref()
+    }
+
+    pub(crate) const fn traffic(&self) -> &Arc<Traffic> {
+        &self.traffic
+    }
+}
+
+impl fmt::Debug for ConnectionInfo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConnectionInfo")
+            .field("remote", &self.tls.get_ref().remote_addr())
+            .field("peer", &self.peer)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Who the certificate of the process that sent `request` says it is. It is read once a connection.
+pub fn calling_process<T>(request: &tonic::Request<T>) -> Option<&ProcessId> {
+    request.extensions().get::<ConnectionInfo>()?.peer()
+}
+
+/// Whether a request came on a connection, and not from within the process.
+pub fn is_remote<T>(request: &tonic::Request<T>) -> bool {
+    request.extensions().get::<ConnectionInfo>().is_some()
+}
+
+/// A gRPC server over TLS.
+#[derive(Debug)]
+pub struct GrpcServer {
+    tls: Arc<LiveTls>,
+    limits: ServerLimits,
+    stats: Arc<ServerStats>,
+    web_origins: Vec<Origin>,
+}
+
+impl GrpcServer {
+    /// A server with the given certificates and bounds.
+    pub fn new(tls: Arc<LiveTls>, limits: ServerLimits) -> Self {
+        Self { tls, limits, stats: Arc::default(), web_origins: Vec::new() }
+    }
+
+    /// Also serves gRPC-Web, over HTTP/2 and HTTP/1.1, for pages of these origins; without any it does not.
+    #[must_use]
+    pub fn with_web(self, web_origins: Vec<Origin>) -> Self {
+        Self { web_origins, ..self }
+    }
+
+    /// Counts what it sees in `stats`, where other servers of the process may count too.
+    #[must_use]
+    pub fn with_stats(self, stats: Arc<ServerStats>) -> Self {
+        Self { stats, ..self }
+    }
+
+    /// What the server has seen.
+    pub fn stats(&self) -> Arc<ServerStats> {
+        Arc::clone(&self.stats)
+    }
+
+    /// Serves `service` (tonic `Routes`, bare or in layers) on `listener` until `shutdown`. Then it
+    /// stops listening, lets what is under way end within the drain timeout, and closes the rest.
+    ///
+    /// A request carries [`ConnectionInfo`], and `peer_certs()` and `remote_addr()` work on it.
+    /// Dropping the future closes all connections.
+    pub async fn serve<S>(
+        self,
+        listener: TcpListener,
+        service: S,
+        shutdown: CancellationToken,
+    ) -> Result<(), tonic::transport::Error>
+    where
+        S: Service<Request<Body>, Response = Response<Body>> + Clone + Send + 'static,
+        S::Future: Send,
+        S::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
+    {
+        let limits = self.limits;
+        let closing = CancellationToken::new();
+        let _close_on_drop = closing.clone().drop_guard();
+        // One place: a connection that is ready waits here until tonic takes it, which is at once.
+        let (ready, incoming) = mpsc::channel(1);
+        let for_web = !self.web_origins.is_empty();
+        let service = ServiceBuilder::new()
+            .map_request(with_connect_info)
+            // Outside of all that may refuse a call: a page cannot read a refusal without leave.
+            .option_layer(for_web.then(|| web::leave_for(&self.web_origins)))
+            .layer_fn(|inner| InTime::new(inner, limits.request_timeout))
+            .layer_fn(Paced::new)
+            .option_layer(for_web.then(GrpcWebLayer::new))
+            .layer_fn(CallsOnly)
+            .service(service);
+        let serving = tonic_server(&limits).accept_http1(for_web).serve_with_incoming_shutdown(
+            service,
+            ReceiverStream::new(incoming),
+            shutdown.clone().cancelled_owned(),
+        );
+        let places = connections_max(&limits);
+        let connections = Arc::new(Semaphore::new(places));
+        let counted = (Arc::clone(&connections), places);
+        self.stats.places.lock().unwrap_or_else(PoisonError::into_inner).push(counted);
+        let acceptor = ConnectionAcceptor {
+            tls: self.tls,
+            for_web,
+            limits,
+            stats: self.stats,
+            connections,
+            addresses: Arc::new(Addresses::default()),
+            unfinished: Arc::default(),
+            handshakes: Arc::new(Semaphore::new(limits.handshakes_max)),
+            closing: closing.clone(),
+            ready,
+        };
+        let both = async {
+            let ((), served) = tokio::join!(acceptor.accept_until(listener, &shutdown), serving);
+            served
+        };
+        let close_late = async {
+            shutdown.cancelled().await;
+            sleep(limits.drain_timeout).await;
+            tracing::info!("requests still under way are cut off");
+            closing.cancel();
+            pending().await
+        };
+        tokio::select! {
+            served = both => served,
+            () = close_late => unreachable!("it pends for ever"),
+        }
+    }
+}
+
+/// The bound on connections, within what the system lets the process have. Some processes have two servers.
+fn connections_max(limits: &ServerLimits) -> usize {
+    let descriptors = getrlimit(Resource::Nofile).current;
+    let quarter = descriptors.map(|it| usize::try_from(it / 4).unwrap_or(usize::MAX));
+    limits.connections_max.min(quarter.unwrap_or(usize::MAX))
+}
+
+fn tonic_server(limits: &ServerLimits) -> Server {
+    let server = Server::builder()
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .max_frame_size(FRAME_BYTES_MAX)
+        .http2_max_header_list_size(HEADER_BYTES_MAX)
+        .http2_keepalive_interval(Some(limits.keepalive_every))
+        .http2_keepalive_timeout(Some(limits.keepalive_timeout))
+        .max_concurrent_streams(limits.requests_per_connection_max)
+        .concurrency_limit_per_connection(
+            usize::try_from(limits.requests_per_connection_max).unwrap_or(usize::MAX),
+        )
+        .trace_fn(|request| tracing::info_span!("rpc", path = request.uri().path()));
+    match limits.connection_age_max {
+        // Without a grace tonic closes gracefully at that age; with one it only cuts off, later.
+        Some(age) => server.max_connection_age(age),
+        None => server,
+    }
+}
+
+/// Puts what tonic's own accessors look for beside our own.
+fn with_connect_info(mut request: Request<Body>) -> Request<Body> {
+    if let Some(info) = request.extensions().get::<ConnectionInfo>() {
+        let tls = info.tls.clone();
+        request.extensions_mut().insert(tls);
+    }
+    request
+}
+
+/// A service that gets nothing but gRPC calls. Routes would take any method and any content.
+#[derive(Clone, Debug)]
+struct CallsOnly<S>(S);
+
+impl<S> Service<Request<Body>> for CallsOnly<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Either<S::Future, Ready<Result<Response<Body>, S::Error>>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let refusal = match request.headers().get(CONTENT_TYPE) {
+            _ if request.method() != Method::POST => StatusCode::METHOD_NOT_ALLOWED,
+            Some(kind) if is_grpc(kind.as_bytes()) => return Either::Left(self.0.call(request)),
+            _ => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        };
+        let mut answer = Response::new(Body::empty());
+        *answer.status_mut() = refusal;
+        Either::Right(ready(Ok(answer)))
+    }
+}
+
+/// Whether a content type is gRPC's, of whatever encoding and with whatever parameters.
+fn is_grpc(kind: &[u8]) -> bool {
+    let rest = kind.strip_prefix(b"application/grpc");
+    rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn addresses_are_counted_by_network_and_given_back() {
+        let addresses = Arc::new(Addresses::default());
+        let enter = |text: &str| addresses.enter(text.parse().unwrap(), 2);
+        for same in [
+            ["10.0.0.1", "::ffff:10.0.0.1", "10.0.0.1"],
+            ["2001:db8::1", "2001:db8::2:1", "2001:db8::ffff"],
+        ] {
+            let (first, second) = (enter(same[0]).unwrap(), enter(same[1]).unwrap());
+            assert!(enter(same[2]).is_none());
+            drop(first);
+            let third = enter(same[2]).unwrap();
+            drop((second, third));
+        }
+        let _others = (enter("10.0.0.1"), enter("10.0.0.2"), enter("2001:db8:0:1::1"));
+        assert_eq!(addresses.0.lock().unwrap().len(), 3, "who has none is not remembered");
+    }
+
+    #[test]
+    fn half_of_the_descriptors_are_left_to_files() {
+        let limits = ServerLimits { connections_max: usize::MAX, ..ServerLimits::standard() };
+        let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        assert!(u64::try_from(connections_max(&limits)).unwrap() <= descriptors / 2);
+    }
+}

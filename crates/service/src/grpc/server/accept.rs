@@ -1,0 +1,179 @@
+//! Taking connections: places for all and for each address, and handshakes that hold up nobody.
+
+use std::collections::HashMap;
+use std::future::Future;
+use std::io;
+use std::net::IpAddr;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use rustls::server::Acceptor;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::CancellationToken;
+
+use super::stream::ServedStream;
+use super::{ServerLimits, ServerStats};
+use crate::grpc::caller::network_of;
+use crate::grpc::pace::{Traffic, Unfinished};
+use crate::tls::LiveTls;
+
+/// How long a handshake may keep others waiting. A client that is slower goes on without its turn.
+const HANDSHAKE_TURN_MAX: Duration = Duration::from_millis(500);
+/// HTTP/1.1, after HTTP/2 in the order of what is preferred.
+const ALPN_HTTP1: &[u8] = b"http/1.1";
+/// After the system refuses to accept (no descriptors left), we wait instead of spinning.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// How many connections each address has.
+#[derive(Default)]
+pub(super) struct Addresses(pub(super) Mutex<HashMap<IpAddr, usize>>);
+
+impl Addresses {
+    /// Counts a connection, unless there are `max` already.
+    pub(super) fn enter(self: &Arc<Self>, from: IpAddr, max: usize) -> Option<AddressSeat> {
+        let from = network_of(from);
+        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = counts.entry(from).or_default();
+        // An entry that was just made has room: a bound of none would let nobody in.
+        if *count >= max.max(1) {
+            return None;
+        }
+        *count += 1;
+        Some(AddressSeat { addresses: Arc::clone(self), from })
+    }
+}
+
+/// A connection that counts for its address until it is dropped.
+pub(super) struct AddressSeat {
+    pub(super) addresses: Arc<Addresses>,
+    pub(super) from: IpAddr,
+}
+
+impl Drop for AddressSeat {
+    fn drop(&mut self) {
+        let mut counts = self.addresses.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = counts.get_mut(&self.from) {
+            *count -= 1;
+            if *count == 0 {
+                counts.remove(&self.from);
+            }
+        }
+    }
+}
+
+/// What a connection has while it lives.
+pub(super) struct Seat {
+    _of_all: OwnedSemaphorePermit,
+    _of_address: AddressSeat,
+}
+
+/// Where connections come in.
+pub(super) struct ConnectionAcceptor {
+    pub(super) tls: Arc<LiveTls>,
+    /// Whether clients may choose HTTP/1.1, as browsers behind some proxies do.
+    pub(super) for_web: bool,
+    pub(super) limits: ServerLimits,
+    pub(super) stats: Arc<ServerStats>,
+    pub(super) connections: Arc<Semaphore>,
+    pub(super) addresses: Arc<Addresses>,
+    pub(super) handshakes: Arc<Semaphore>,
+    pub(super) unfinished: Arc<Unfinished>,
+    pub(super) closing: CancellationToken,
+    pub(super) ready: mpsc::Sender<Result<ServedStream, io::Error>>,
+}
+
+impl ConnectionAcceptor {
+    /// Ends with the listener closed and the unfinished handshakes dropped.
+    pub(super) async fn accept_until(self, listener: TcpListener, shutdown: &CancellationToken) {
+        // Never more tasks than connections: each holds a seat.
+        let mut handshakes = JoinSet::new();
+        loop {
+            let accepted = tokio::select! {
+                () = shutdown.cancelled() => return,
+                accepted = listener.accept() => accepted,
+                Some(_) = handshakes.join_next() => continue,
+            };
+            let (stream, from) = match accepted {
+                Ok(accepted) => accepted,
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept connections for the moment");
+                    sleep(ACCEPT_PAUSE).await;
+                    continue;
+                }
+            };
+            let Some(seat) = self.seat(from.ip()) else {
+                // Closing it tells the client at once; a queue would tell it after its timeout.
+                self.stats.connections_refused.fetch_add(1, Ordering::Relaxed);
+                continue;
+            };
+            handshakes.spawn(self.shake_hands(stream, seat));
+        }
+    }
+
+    fn seat(&self, from: IpAddr) -> Option<Seat> {
+        let of_all = Arc::clone(&self.connections).try_acquire_owned().ok()?;
+        let of_address = self.addresses.enter(from, self.limits.connections_per_address_max)?;
+        Some(Seat { _of_all: of_all, _of_address: of_address })
+    }
+
+    /// Makes an accepted connection ready and hands it on.
+    fn shake_hands(
+        &self,
+        stream: TcpStream,
+        seat: Seat,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let (tls, stats) = (Arc::clone(&self.tls), Arc::clone(&self.stats));
+        let (handshakes, ready) = (Arc::clone(&self.handshakes), self.ready.clone());
+        let (limits, closing, for_web) = (self.limits, self.closing.clone(), self.for_web);
+        let traffic = Traffic::new(limits, Arc::clone(&self.unfinished));
+        async move {
+            let ready_by = Instant::now() + limits.handshake_timeout;
+            let shaken = timeout_at(ready_by, shake_hands(stream, &tls, for_web, &handshakes));
+            match shaken.await.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+                Ok(stream) => {
+                    stats.connections_ready.fetch_add(1, Ordering::Relaxed);
+                    let served = ServedStream::new(stream, seat, closing, traffic, ready_by, stats);
+                    // Nobody takes it if tonic has already stopped.
+                    let _ = ready.send(Ok(served)).await;
+                }
+                // Anybody can cause this, so it must not fill the log.
+                Err(error) => {
+                    stats.handshakes_failed.fetch_add(1, Ordering::Relaxed);
+                    tracing::debug!(%error, "a handshake failed");
+                }
+            }
+        }
+    }
+}
+
+/// The TLS handshake. Nobody gets a turn who has not said anything, and nobody keeps it by falling
+/// silent: a few clients that do so would otherwise keep out all others.
+async fn shake_hands(
+    stream: TcpStream,
+    tls: &LiveTls,
+    for_web: bool,
+    handshakes: &Semaphore,
+) -> io::Result<TlsStream<TcpStream>> {
+    stream.set_nodelay(true)?;
+    let greeted = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+    // The semaphore is never closed; if it were, the handshake would just not be bounded.
+    let turn = handshakes.acquire().await;
+    let mut config = tls.server();
+    if for_web {
+        Arc::make_mut(&mut config).alpn_protocols.push(ALPN_HTTP1.to_vec());
+    }
+    let mut shaking = Box::pin(greeted.into_stream(config));
+    match timeout(HANDSHAKE_TURN_MAX, &mut shaking).await {
+        Ok(shaken) => shaken,
+        Err(_) => {
+            drop(turn);
+            shaking.await
+        }
+    }
+}

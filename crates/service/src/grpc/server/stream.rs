@@ -1,0 +1,173 @@
+//! A connection that is served: it ends when the server closes, or when it does not get on.
+
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll};
+
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep_until};
+use tokio_rustls::server::TlsStream;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tonic::transport::server::Connected;
+
+use super::accept::Seat;
+use super::{ConnectionInfo, ServerStats};
+use crate::grpc::pace::{Traffic, Verdict};
+use crate::tls::process_id::process_of_certificate;
+
+/// What a client says first of all, in bytes (RFC 9113, section 3.4).
+const PREFACE_BYTES: usize = 24;
+
+/// A ready connection. It counts as a connection until it is dropped, and fails once the server is
+/// closing or it does not get on.
+pub(super) struct ServedStream {
+    pub(super) stream: TlsStream<TcpStream>,
+    pub(super) info: ConnectionInfo,
+    pub(super) closing: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// How many bytes are to come until the client has said that it speaks HTTP/2.
+    preface_left: usize,
+    /// When they are due.
+    preface_by: Instant,
+    /// When it is judged next.
+    judged_next: Pin<Box<Sleep>>,
+    /// It is not used any more, and has ended as if the client had ended it.
+    ended: bool,
+    /// Why it failed, if it did.
+    failed: Option<&'static str>,
+    pub(super) stats: Arc<ServerStats>,
+    _seat: Seat,
+}
+
+impl ServedStream {
+    pub(super) fn new(
+        stream: TlsStream<TcpStream>,
+        seat: Seat,
+        closing: CancellationToken,
+        traffic: Arc<Traffic>,
+        preface_by: Instant,
+        stats: Arc<ServerStats>,
+    ) -> Self {
+        let first = Instant::now() + traffic.judge_every();
+        let peer = stream.get_ref().1.peer_certificates().and_then(process_of_certificate);
+        Self {
+            info: ConnectionInfo { tls: stream.connect_info(), peer, traffic },
+            stream,
+            closing: Box::pin(closing.cancelled_owned()),
+            preface_left: PREFACE_BYTES,
+            preface_by,
+            judged_next: Box::pin(sleep_until(preface_by.min(first))),
+            ended: false,
+            failed: None,
+            stats,
+            _seat: seat,
+        }
+    }
+
+    /// The stream, unless it is to be closed. Registers for being told so.
+    fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
+        if self.closing.as_mut().poll(cx).is_ready() {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server is closing"));
+        }
+        if let Some(why) = self.failed {
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
+        }
+        while !self.ended && self.judged_next.as_mut().poll(cx).is_ready() {
+            let now = Instant::now();
+            if self.preface_left > 0 && now >= self.preface_by {
+                return Err(self.stuck("it does not speak HTTP/2"));
+            }
+            match self.info.traffic.verdict() {
+                Verdict::GoOn => {}
+                Verdict::Idle => {
+                    self.stats.connections_idle.fetch_add(1, Ordering::Relaxed);
+                    self.ended = true;
+                }
+                Verdict::Stalled => return Err(self.stuck("its client leaves answers lying")),
+                Verdict::Useless => return Err(self.stuck("its frames lead to nothing")),
+            }
+            let next = now + self.info.traffic.judge_every();
+            let due = if self.preface_left > 0 { next.min(self.preface_by) } else { next };
+            self.judged_next.as_mut().reset(due);
+        }
+        Ok(Pin::new(&mut self.stream))
+    }
+
+    fn count(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+        if let Poll::Ready(Ok(bytes)) = &written {
+            self.info.traffic.sent(*bytes);
+        }
+        written
+    }
+
+    /// Fails the connection, for good.
+    fn stuck(&mut self, why: &'static str) -> io::Error {
+        self.failed = Some(why);
+        self.stats.connections_stuck.fetch_add(1, Ordering::Relaxed);
+        tracing::debug!(connection = ?self.info, why, "a connection is closed");
+        io::Error::new(io::ErrorKind::ConnectionAborted, why)
+    }
+}
+
+impl Connected for ServedStream {
+    type ConnectInfo = ConnectionInfo;
+
+    fn connect_info(&self) -> ConnectionInfo {
+        self.info.clone()
+    }
+}
+
+impl AsyncRead for ServedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        self.open(cx)?;
+        if self.ended {
+            return Poll::Ready(Ok(()));
+        }
+        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let bytes = buffer.filled().len() - before;
+        self.preface_left = self.preface_left.saturating_sub(bytes);
+        if self.info.traffic.received(bytes) == Verdict::Useless {
+            return Poll::Ready(Err(self.stuck("its frames lead to nothing")));
+        }
+        read
+    }
+}
+
+impl AsyncWrite for ServedStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.open(cx)?.poll_write(cx, bytes);
+        self.count(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let written = self.open(cx)?.poll_write_vectored(cx, slices);
+        self.count(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.open(cx)?.poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.open(cx)?.poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,373 @@
+//! Watching calls from outside of whoever handles them: each is counted, timed, and written into the audit log, and is a span
+//! where spans are exported. A call that is given up, by its client or because its deadline has passed, counts as well.
+
+mod answer;
+
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+
+use http::{Request, Response};
+use opentelemetry::context::FutureExt;
+use prometheus::{Gauge, IntCounterVec, Opts};
+use tonic::body::Body;
+use tonic::{Code, Status};
+use tower::{Layer, Service};
+
+use self::answer::Watched as WatchedAnswer;
+use crate::grpc::caller::{Caller, Network};
+use crate::grpc::deadline;
+use crate::grpc::server::ConnectionInfo;
+use crate::grpc::status::reason_of;
+use crate::observe::audit::log::Sinks;
+use crate::observe::audit::outbox::WAITING_BYTES_MAX;
+use crate::observe::audit::{Act, AuditLog, Collect, Complete, Decision, Event, Note, Outbox};
+use crate::observe::metrics::{InFlight, Method, Metrics, code_name};
+use crate::observe::telemetry::Traces;
+use crate::observe::trace::CallSpan;
+
+/// The action of a call of a method that the process does not serve: what it asks for may be anything.
+const OTHER: &str = "other";
+/// Why a change in a call was refused, where another process has decided that.
+const DENIED: &str = "DENIED";
+
+/// What is watched, and how. [`WatchOptions::new`] is where to begin.
+pub struct WatchOptions<'a> {
+    /// What the process does.
+    pub role: &'static str,
+    /// What it serves: paths, each with its kind as in [`Method::kind`].
+    pub methods: Vec<(String, &'static str)>,
+    /// The reasons that have a counter of their own.
+    pub reasons: &'static [&'static str],
+    /// The file of the audit log, if there is one.
+    pub audit_log: Option<&'a Path>,
+    /// Calls by which processes keep each other up to date, many times a second, for nobody in particular. Where they go
+    /// well they are left out of the audit log, and they are left out of traces.
+    pub quiet: &'static [&'static str],
+    /// Proxies whose word is taken for where a request came from.
+    pub proxies: Vec<Network>,
+    /// What counts for the cluster's log.
+    pub collect: Collect,
+    /// Adds what the role knows of objects.
+    pub complete: Option<Complete>,
+}
+
+impl WatchOptions<'_> {
+    /// A process that serves nothing and belongs to nobody.
+    pub const fn new(role: &'static str) -> Self {
+        Self {
+            role,
+            methods: Vec::new(),
+            reasons: &[],
+            audit_log: None,
+            quiet: &[],
+            proxies: Vec::new(),
+            collect: Collect::Nothing,
+            complete: None,
+        }
+    }
+}
+
+/// What a process remembers of every call.
+#[derive(Clone, Debug)]
+pub struct Watch {
+    role: &'static str,
+    metrics: Arc<Metrics>,
+    audit: AuditLog,
+    outbox: Outbox,
+    operations: IntCounterVec,
+    traces: Option<Traces>,
+    quiet: &'static [&'static str],
+    proxies: Arc<[Network]>,
+}
+
+/// Why nothing can be watched.
+#[derive(Debug, thiserror::Error)]
+pub enum WatchError {
+    /// Two metrics have one name.
+    #[error("the metrics contradict each other")]
+    Metrics(#[from] prometheus::Error),
+    /// The audit log cannot be written.
+    #[error("cannot open the audit log {}", path.display())]
+    AuditLog {
+        /// The file.
+        path: PathBuf,
+        /// What the system said.
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl Watch {
+    /// Watches the calls of a process. Without a collector, named when telemetry was started, there are no spans.
+    pub fn start(options: WatchOptions<'_>) -> Result<Self, WatchError> {
+        let WatchOptions { role, methods, audit_log, quiet, collect, .. } = options;
+        let methods = methods.into_iter().map(|(path, kind)| Method { path, kind });
+        let metrics = Metrics::new(role, methods, options.reasons.iter().copied())?;
+        let operations = IntCounterVec::new(
+            Opts::new(
+                "coffer_operations_total",
+                "Objects that something was done to, or that this was refused for, as the audit log has it",
+            ),
+            &["action", "decision"],
+        )?;
+        let clock_offset = Gauge::new(
+            "coffer_clock_offset_seconds",
+            "By how much this machine's clock is ahead of the leading metadata member's",
+        )?;
+        if collect != Collect::Nothing {
+            metrics.add(Box::new(operations.clone()))?;
+            metrics.add(Box::new(clock_offset.clone()))?;
+        }
+        let lost = metrics.lost_events().clone();
+        let outbox = Outbox::new(lost.clone(), clock_offset);
+        if collect != Collect::Nothing {
+            let waiting = outbox.clone();
+            metrics.limit("audit_bytes", move || (waiting.bytes(), 2 * WAITING_BYTES_MAX));
+        }
+        let sinks = Sinks {
+            role,
+            complete: options.complete,
+            collect,
+            outbox: outbox.clone(),
+            lost,
+            operations: operations.clone(),
+        };
+        let audit = AuditLog::start(audit_log, sinks).map_err(|source| WatchError::AuditLog {
+            path: audit_log.unwrap_or(Path::new("")).to_owned(),
+            source,
+        })?;
+        let traces = Traces::present();
+        if let Some(traces) = &traces {
+            metrics.show(&traces.undelivered)?;
+        }
+        let proxies = options.proxies.into();
+        Ok(Self { role, metrics, audit, outbox, operations, traces, quiet, proxies })
+    }
+
+    /// Has these actions counted from the start, at zero: what is rare would be missed otherwise when it first happens.
+    #[must_use]
+    pub fn with_actions(self, actions: impl IntoIterator<Item = &'static str>) -> Self {
+        for action in actions {
+            for decision in [Decision::Allowed, Decision::Denied] {
+                self.operations.with_label_values(&[action, decision.name()]);
+            }
+        }
+        self
+    }
+
+    /// What is counted.
+    pub fn metrics(&self) -> Arc<Metrics> {
+        Arc::clone(&self.metrics)
+    }
+
+    /// The audit log, for what happens outside of calls.
+    pub fn audit(&self) -> AuditLog {
+        self.audit.clone()
+    }
+
+    /// What waits to be sent to where the cluster keeps its log.
+    pub fn outbox(&self) -> Outbox {
+        self.outbox.clone()
+    }
+
+    fn span(&self, request: &Request<Body>) -> Option<CallSpan> {
+        let path = request.uri().path();
+        let traces = self.traces.as_ref().filter(|_| !self.quiet.contains(&path))?;
+        Some(CallSpan::begin(traces, self.role, request, self.metrics.known(path).is_some()))
+    }
+
+    fn begun(&self, request: &mut Request<Body>) -> (Call, Caller) {
+        let span = self.span(request);
+        let caller = Caller::of(request, &self.proxies, span.as_ref().map(CallSpan::trace_id));
+        request.extensions_mut().insert(caller.note.clone());
+        request.extensions_mut().insert(caller.clone());
+        let path = request.uri().path();
+        let known = self.metrics.known(path);
+        let connection = request.extensions().get::<ConnectionInfo>();
+        let direct = connection.and_then(ConnectionInfo::remote_addr);
+        let direct = direct.map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
+        let from = match direct {
+            Some(direct) if caller.is_direct => Some(direct.to_string()),
+            _ => caller.address.map(|address| address.to_string()),
+        };
+        let event = Event {
+            method: Some(known.map_or_else(|| path.into(), |known| Arc::clone(&known.path))),
+            from,
+            process: connection.and_then(ConnectionInfo::peer).map(ToString::to_string),
+            trace_id: Some(caller.trace.to_string()),
+            user_agent: caller.program.clone(),
+            ..Event::of_process(self.role, known.map_or(OTHER, |known| &known.action))
+        };
+        let call = Call {
+            watch: self.clone(),
+            began: Instant::now(),
+            answered: None,
+            limit: deadline::asked(request.headers()),
+            answers_in_parts: known.is_some_and(|known| known.answers_in_parts),
+            event: Some(event),
+            note: caller.note.clone(),
+            span,
+            _in_flight: self.metrics.begun(path),
+        };
+        (call, caller)
+    }
+}
+
+/// A call that is being handled, or whose answer is still on its way.
+pub(crate) struct Call {
+    watch: Watch,
+    began: Instant,
+    /// How long it took until the answer began.
+    answered: Option<Duration>,
+    /// How long the client waits.
+    limit: Option<Duration>,
+    answers_in_parts: bool,
+    /// What is known of it from outside; taken when it ends.
+    event: Option<Event>,
+    note: Note,
+    span: Option<CallSpan>,
+    _in_flight: InFlight,
+}
+
+impl Call {
+    /// The answer has begun; gives the call back if it goes on with the answer.
+    fn answered(mut self, answer: Option<&Response<Body>>) -> Option<Self> {
+        self.answered = Some(self.began.elapsed());
+        let status = answer.and_then(|answer| Status::from_header_map(answer.headers()));
+        match (status, answer) {
+            (Some(status), _) => self.end(status.code(), Some(&status)),
+            // Without a status in its head an answer goes well so far.
+            (None, Some(_)) if self.answers_in_parts => return Some(self),
+            (None, Some(_)) => self.end(Code::Ok, None),
+            // Without an answer the service broke.
+            (None, None) => self.end(Code::Internal, None),
+        }
+        None
+    }
+
+    fn end(&mut self, code: Code, status: Option<&Status>) {
+        let Some(event) = self.event.take() else { return };
+        let metrics = &self.watch.metrics;
+        let took = self.began.elapsed();
+        let path = event.method.clone().unwrap_or_default();
+        metrics.handled(&path, code, took.as_secs_f64());
+        if let Some(span) = &self.span {
+            span.end(code);
+        }
+        let noted = self.note.take();
+        let reason = status.and_then(reason_of).map(|reason| reason.code);
+        if let Some(reason) = &reason {
+            metrics.refused(reason);
+        }
+        let is_routine = self.watch.quiet.contains(&&*path);
+        if code == Code::Ok && is_routine {
+            return;
+        }
+        let took = self.answered.unwrap_or(took);
+        let event = Event {
+            subject: noted.subject,
+            code: Some(code_name(code)),
+            reason,
+            micros: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
+            part: noted.is_decided_elsewhere,
+            is_routine,
+            decision: decision_of(code),
+            ..event
+        };
+        if noted.acts.is_empty() {
+            let event = match code {
+                Code::Ok if noted.is_denied => {
+                    metrics.refused(DENIED);
+                    let reason = Some(DENIED.to_owned());
+                    Event { decision: Decision::Denied, reason, ..event }
+                }
+                _ => event,
+            };
+            self.watch.audit.write(event);
+            return;
+        }
+        for Act { action, decision, reason, objects } in noted.acts {
+            let mut event = Event { action: action.into(), objects, ..event.clone() };
+            // What was refused as a whole was refused in all its parts.
+            if code == Code::Ok {
+                event.decision = decision;
+                event.reason = reason.map(str::to_owned);
+            }
+            if code == Code::Ok && decision == Decision::Denied {
+                metrics.refused(reason.unwrap_or(DENIED));
+            }
+            self.watch.audit.write(event);
+        }
+    }
+}
+
+impl Drop for Call {
+    /// Whoever was waiting has gone, or has waited for as long as they said.
+    fn drop(&mut self) {
+        let is_late =
+            self.limit.is_some_and(|limit| self.began.elapsed() + deadline::LEAD >= limit);
+        self.end(if is_late { Code::DeadlineExceeded } else { Code::Cancelled }, None);
+    }
+}
+
+const fn decision_of(code: Code) -> Decision {
+    match code {
+        Code::Ok => Decision::Allowed,
+        Code::Unauthenticated | Code::PermissionDenied => Decision::Denied,
+        _ => Decision::Failed,
+    }
+}
+
+impl<S> Layer<S> for Watch {
+    type Service = Watched<S>;
+
+    fn layer(&self, inner: S) -> Watched<S> {
+        Watched { inner, watch: self.clone() }
+    }
+}
+
+/// A service that is watched.
+#[derive(Clone, Debug)]
+pub struct Watched<S> {
+    inner: S,
+    watch: Watch,
+}
+
+impl<S> Service<Request<Body>> for Watched<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>>,
+    S::Future: Send + 'static,
+    S::Error: Send + 'static,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, S::Error>> + Send>>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.inner.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let (call, caller) = self.watch.begun(&mut request);
+        let answer = caller.scope(self.inner.call(request));
+        Box::pin(async move {
+            let answer = match &call.span {
+                Some(span) => answer.with_context(span.context()).await,
+                None => answer.await,
+            };
+            match call.answered(answer.as_ref().ok()) {
+                Some(call) => answer.map(|answer| WatchedAnswer::of(answer, call)),
+                None => answer,
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

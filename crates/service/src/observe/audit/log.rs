@@ -1,0 +1,291 @@
+//! From the call to the file and to the outbox: a bounded queue, and a thread that does everything else.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use prometheus::{IntCounter, IntCounterVec};
+use tonic::Code;
+
+use super::file::{FILE_BYTES_MAX, Writer};
+use super::fold::Folding;
+use super::outbox::{Outbox, Series};
+use super::{Decision, Event, Objects, Subject};
+use crate::observe::metrics::code_name;
+use crate::observe::telemetry::spawn_thread;
+
+/// Events that wait to be written.
+const QUEUE_EVENTS: usize = 16 * 1024;
+/// What was written is given to the system at least this often.
+const FLUSH_EVERY: Duration = Duration::from_millis(200);
+/// Further objects of an event go into lines of their own, so that a line has an end.
+const IDS_MAX: usize = 1000;
+
+/// Which events of a process count for the cluster's log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Collect {
+    /// None: the process belongs to no cluster yet.
+    Nothing,
+    /// What it refuses itself: who has done something writes that down.
+    Refusals,
+    /// Whatever it decides.
+    All,
+}
+
+/// Adds what a role knows of an event's objects. It runs beside calls, and may make several events of one.
+pub type Complete = Box<dyn FnMut(Event) -> Vec<Event> + Send>;
+
+/// What becomes of events.
+pub(crate) struct Sinks {
+    pub(crate) role: &'static str,
+    pub(crate) complete: Option<Complete>,
+    pub(crate) collect: Collect,
+    pub(crate) outbox: Outbox,
+    pub(crate) lost: IntCounter,
+    /// Objects by action and decision.
+    pub(crate) operations: IntCounterVec,
+}
+
+/// The audit log of a process. Clones write to the same one. Dropping the last one waits until everything is written.
+#[derive(Clone, Debug)]
+pub struct AuditLog {
+    queue: Arc<Queue>,
+    lost: IntCounter,
+    /// Those that were lost since the thread last looked.
+    lost_lately: Arc<AtomicU64>,
+}
+
+#[derive(Debug)]
+struct Queue {
+    events: Option<SyncSender<Event>>,
+    writer: Option<JoinHandle<()>>,
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        // Without a sender the writer finishes what is queued, and ends.
+        drop(self.events.take());
+        if let Some(writer) = self.writer.take() {
+            let _ = writer.join();
+        }
+    }
+}
+
+impl AuditLog {
+    /// Opens the file for adding to it, if there is one.
+    pub(crate) fn start(path: Option<&Path>, sinks: Sinks) -> io::Result<Self> {
+        let (lost, lost_lately) = (sinks.lost.clone(), Arc::<AtomicU64>::default());
+        let file = path.map(|path| Writer::open(path, FILE_BYTES_MAX, lost.clone())).transpose()?;
+        let (events, queue) = sync_channel(QUEUE_EVENTS);
+        let folding = Folding::new(Instant::now());
+        let worker = Worker { file, sinks, folding, lost_lately: Arc::clone(&lost_lately) };
+        let writer = Some(spawn_thread("audit", move || worker.run(&queue))?);
+        Ok(Self { queue: Arc::new(Queue { events: Some(events), writer }), lost, lost_lately })
+    }
+
+    /// Writes an event, or counts it as lost.
+    pub fn write(&self, event: Event) {
+        let queue = self.queue.events.as_ref();
+        if queue.is_none_or(|queue| queue.try_send(event).is_err()) {
+            self.lost.inc();
+            self.lost_lately.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+}
+
+impl Event {
+    /// Something that happened in a process by itself, and not in a call.
+    pub fn of_process(role: &'static str, action: &str) -> Self {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        Self {
+            time_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            role,
+            method: None,
+            from: None,
+            process: None,
+            subject: Subject::default(),
+            decision: Decision::Allowed,
+            code: None,
+            reason: None,
+            micros: 0,
+            trace_id: None,
+            user_agent: None,
+            action: action.into(),
+            objects: Objects::default(),
+            count: None,
+            part: false,
+            is_routine: false,
+        }
+    }
+
+    fn counts(&self, collect: Collect) -> bool {
+        match collect {
+            _ if self.part || self.is_routine && self.decision != Decision::Denied => false,
+            Collect::Nothing => false,
+            // That another server was not to be reached is nothing that a caller has done.
+            Collect::Refusals => {
+                self.method.is_none()
+                    || self.decision != Decision::Allowed
+                        && self.code != Some(code_name(Code::Unavailable))
+            }
+            Collect::All => true,
+        }
+    }
+}
+
+struct Worker {
+    file: Option<Writer>,
+    sinks: Sinks,
+    folding: Folding,
+    lost_lately: Arc<AtomicU64>,
+}
+
+impl Worker {
+    fn run(mut self, queue: &Receiver<Event>) {
+        let mut flush_at = Instant::now() + FLUSH_EVERY;
+        loop {
+            let event = queue.recv_timeout(flush_at.saturating_duration_since(Instant::now()));
+            let is_over = matches!(event, Err(RecvTimeoutError::Disconnected));
+            if let Ok(event) = event {
+                self.take(event);
+            }
+            let now = Instant::now();
+            if is_over || now >= flush_at {
+                flush_at = now + FLUSH_EVERY;
+                let equal = if is_over { self.folding.finish(now) } else { self.folding.end(now) };
+                equal.iter().for_each(|event| self.send(event));
+                let lost = self.lost_lately.swap(0, Ordering::Relaxed);
+                if lost > 0 {
+                    self.sinks.outbox.lose(lost);
+                }
+                if let Some(file) = &mut self.file {
+                    file.flush();
+                }
+            }
+            if is_over {
+                return;
+            }
+        }
+    }
+
+    fn take(&mut self, mut event: Event) {
+        let rest = event.objects.ids.len().min(IDS_MAX);
+        let rest = event.objects.ids.split_off(rest);
+        let next = (!rest.is_empty()).then(|| {
+            let objects = Objects { ids: rest, ..event.objects.clone() };
+            Event { objects, ..event.clone() }
+        });
+        let completed = match &mut self.sinks.complete {
+            Some(complete) if !event.objects.ids.is_empty() => complete(event),
+            _ => vec![event],
+        };
+        for event in completed {
+            if let Some(file) = &mut self.file {
+                match serde_json::to_vec(&event) {
+                    Ok(line) => file.write(&line),
+                    Err(_) => self.sinks.lost.inc(),
+                }
+            }
+            if !event.counts(self.sinks.collect) {
+                continue;
+            }
+            let objects = u64::try_from(event.objects.ids.len()).unwrap_or(u64::MAX).max(1);
+            let labels = [&*event.action, event.decision.name()];
+            self.sinks.operations.with_label_values(&labels).inc_by(objects);
+            if let Some(event) = self.folding.take(event) {
+                self.send(&event);
+            }
+        }
+        if let Some(next) = next {
+            self.take(next);
+        }
+    }
+
+    fn send(&self, event: &Event) {
+        let Ok(line) = serde_json::to_vec(event) else {
+            self.sinks.lost.inc();
+            return;
+        };
+        let lost = |count| {
+            let lost = Event::of_process(self.sinks.role, "lost");
+            serde_json::to_vec(&Event { count: Some(count), ..lost }).ok()
+        };
+        self.sinks.outbox.push(Series::of(&event.action), line, lost);
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use prometheus::{Gauge, Opts};
+
+    use super::*;
+
+    pub(crate) fn event(action: &str, decision: Decision) -> Event {
+        let subject = Subject { principal: Some("ab".to_owned()), ..Subject::default() };
+        Event { subject, decision, micros: 12, ..Event::of_process("worker", action) }
+    }
+
+    fn sinks(collect: Collect) -> Sinks {
+        let lost = IntCounter::new("lost", "lost").unwrap();
+        let outbox = Outbox::new(lost.clone(), Gauge::new("offset", "offset").unwrap());
+        let operations = Opts::new("operations", "operations");
+        let operations = IntCounterVec::new(operations, &["action", "decision"]).unwrap();
+        Sinks { role: "worker", complete: None, collect, outbox, lost, operations }
+    }
+
+    /// Goal: an event is one line of JSON in the file and one for the cluster, with what there is to say and nothing else;
+    /// one with very many objects is several. Method: three events are written and read back.
+    #[test]
+    fn an_event_is_one_line_of_json() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.jsonl");
+        let sinks = sinks(Collect::All);
+        let (outbox, operations) = (sinks.outbox.clone(), sinks.operations.clone());
+        let log = AuditLog::start(Some(&path), sinks).unwrap();
+        let mut refused = event("remove", Decision::Denied);
+        refused.reason = Some("DENIED".to_owned());
+        refused.objects.within = Some([1; 16]);
+        log.write(refused);
+        log.write(Event { part: true, ..event("put", Decision::Allowed) });
+        let mut large = event("read", Decision::Allowed);
+        large.objects.ids = vec![[7; 16]; 2500];
+        log.write(large);
+        drop(log);
+        let text = std::fs::read_to_string(&path).unwrap();
+        let lines: Vec<serde_json::Value> =
+            text.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+        assert_eq!(lines.len(), 5);
+        assert!(text.lines().all(|line| line.len() < 64 << 10));
+        assert_eq!(lines[0]["decision"], "denied");
+        assert_eq!(lines[0]["principal"], "ab");
+        assert_eq!(lines[0]["reason"], "DENIED");
+        assert_eq!(lines[0]["in"], "01".repeat(16));
+        for absent in ["object", "ids", "part", "count", "method"] {
+            assert!(lines[0].get(absent).is_none(), "{absent}");
+        }
+        assert_eq!(lines[4]["ids"].as_array().unwrap().len(), 500);
+        assert_eq!(operations.with_label_values(&["read", "allowed"]).get(), 2500);
+        // What another process has decided is not for the cluster's log.
+        assert!(outbox.bytes() > 0 && outbox.bytes() < text.len());
+    }
+
+    #[test]
+    fn those_who_only_pass_on_tell_what_they_refuse() {
+        let mut called = event("put", Decision::Allowed);
+        called.method = Some("/a.B/Put".into());
+        assert!(called.counts(Collect::All));
+        assert!(!called.counts(Collect::Refusals));
+        let refused = Event { decision: Decision::Failed, ..called };
+        assert!(refused.counts(Collect::Refusals));
+        assert!(!refused.counts(Collect::Nothing));
+        let unreached = Event { code: Some("UNAVAILABLE"), ..refused.clone() };
+        assert!(!unreached.counts(Collect::Refusals));
+        assert!(!Event { part: true, ..refused }.counts(Collect::Refusals));
+    }
+}

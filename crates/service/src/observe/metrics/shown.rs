@@ -1,0 +1,188 @@
+//! Metrics that are looked up when somebody asks, not kept up to date all the time.
+
+use std::fmt;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use prometheus::core::{Collector, Desc};
+use prometheus::proto::MetricFamily;
+use prometheus::{CounterVec, GaugeVec, Opts};
+
+/// One value with the values of its labels.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Sample {
+    /// In the order of the labels' names.
+    pub labels: Vec<String>,
+    /// The value.
+    pub value: f64,
+}
+
+impl Sample {
+    /// The one value of a metric without labels.
+    pub fn single(value: f64) -> Vec<Self> {
+        vec![Self { labels: Vec::new(), value }]
+    }
+}
+
+type Read = Box<dyn Fn() -> Vec<Sample> + Send + Sync>;
+
+enum Family {
+    Gauges(GaugeVec),
+    Counters(CounterVec),
+}
+
+/// A metric whose values a function knows.
+pub(super) struct Shown {
+    family: Family,
+    read: Read,
+    /// Two that ask at a time must not see each other's half of the values.
+    turn: Mutex<()>,
+}
+
+impl Shown {
+    pub(super) fn gauges(
+        name: &str,
+        help: &str,
+        labels: &[&str],
+        read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
+    ) -> Result<Self, prometheus::Error> {
+        let family = Family::Gauges(GaugeVec::new(Opts::new(name, help), labels)?);
+        Ok(Self { family, read: Box::new(read), turn: Mutex::default() })
+    }
+
+    pub(super) fn counters(
+        name: &str,
+        help: &str,
+        labels: &[&str],
+        read: impl Fn() -> Vec<Sample> + Send + Sync + 'static,
+    ) -> Result<Self, prometheus::Error> {
+        let family = Family::Counters(CounterVec::new(Opts::new(name, help), labels)?);
+        Ok(Self { family, read: Box::new(read), turn: Mutex::default() })
+    }
+}
+
+impl Collector for Shown {
+    fn desc(&self) -> Vec<&Desc> {
+        match &self.family {
+            Family::Gauges(gauges) => gauges.desc(),
+            Family::Counters(counters) => counters.desc(),
+        }
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        match &self.family {
+            Family::Gauges(gauges) => {
+                gauges.reset();
+                for Sample { labels, value } in (self.read)() {
+                    gauges.with_label_values(&labels).set(value);
+                }
+                gauges.collect()
+            }
+            Family::Counters(counters) => {
+                counters.reset();
+                for Sample { labels, value } in (self.read)() {
+                    counters.with_label_values(&labels).inc_by(value.max(0.0));
+                }
+                counters.collect()
+            }
+        }
+    }
+}
+
+/// How much of a bound is used, and the bound.
+type Usage = Box<dyn Fn() -> (usize, usize) + Send + Sync>;
+
+/// The bounds of a process, each with how much of it is used. Clones are the same list.
+#[derive(Clone)]
+pub(super) struct Limits {
+    all: Arc<Mutex<Vec<(&'static str, Usage)>>>,
+    used: GaugeVec,
+    max: GaugeVec,
+}
+
+impl Limits {
+    pub(super) fn new() -> Result<Self, prometheus::Error> {
+        let gauges = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &["limit"]);
+        Ok(Self {
+            all: Arc::default(),
+            used: gauges("coffer_limit_used", "How much of a bound of this process is used")?,
+            max: gauges("coffer_limit_max", "The bound; what goes beyond is refused or waits")?,
+        })
+    }
+
+    pub(super) fn add(
+        &self,
+        name: &'static str,
+        usage: impl Fn() -> (usize, usize) + Send + Sync + 'static,
+    ) {
+        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        all.push((name, Box::new(usage)));
+    }
+}
+
+impl fmt::Debug for Limits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Limits").finish_non_exhaustive()
+    }
+}
+
+#[allow(clippy::cast_precision_loss)]
+fn as_f64(number: usize) -> f64 {
+    number as f64
+}
+
+impl Collector for Limits {
+    fn desc(&self) -> Vec<&Desc> {
+        [self.used.desc(), self.max.desc()].concat()
+    }
+
+    fn collect(&self) -> Vec<MetricFamily> {
+        for (name, usage) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+            let (used, max) = usage();
+            self.max.with_label_values(&[*name]).set(as_f64(max));
+            self.used.with_label_values(&[*name]).set(as_f64(used));
+        }
+        [self.used.collect(), self.max.collect()].concat()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use crate::observe::metrics::{Metrics, Sample};
+
+    /// Goal: what is shown is what is there when somebody asks. Method: it changes between two scrapes.
+    #[test]
+    fn values_are_looked_up_for_each_scrape() {
+        let metrics = Metrics::new("worker", [], []).unwrap();
+        let number = std::sync::Arc::new(AtomicUsize::new(3));
+        let read = |number: &std::sync::Arc<AtomicUsize>| {
+            let number = std::sync::Arc::clone(number);
+            move || number.load(Ordering::Relaxed)
+        };
+        let used = read(&number);
+        metrics.limit("calls", move || (used(), 64));
+        let seen = read(&number);
+        let sample = move || {
+            let labels = vec![seen().to_string()];
+            vec![Sample { labels, value: 1.0 }]
+        };
+        metrics.gauges("parts", "parts", &["number"], sample.clone()).unwrap();
+        metrics.counted("parts_total", "parts", &["number"], sample).unwrap();
+        for expected in [3, 5] {
+            number.store(expected, Ordering::Relaxed);
+            let text = metrics.text().unwrap();
+            for line in [
+                format!("coffer_limit_used{{limit=\"calls\"}} {expected}\n"),
+                "coffer_limit_max{limit=\"calls\"} 64\n".to_owned(),
+                format!("\nparts{{number=\"{expected}\"}} 1\n"),
+                format!("\nparts_total{{number=\"{expected}\"}} 1\n"),
+            ] {
+                assert!(text.contains(&line), "{line} is not in\n{text}");
+            }
+        }
+    }
+}

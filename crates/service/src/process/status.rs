@@ -1,0 +1,203 @@
+//! How a process does whatever its role: how long its certificate counts, and how much room is left on its volume. It
+//! shows that in its metrics, and tells it to those who gather the cluster's status.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use prometheus::{IntGauge, IntGaugeVec, Opts};
+use rustix::fs::statvfs;
+use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
+
+use crate::observe::metrics::{Metrics, MetricsError};
+use crate::tls::LiveTls;
+
+/// What a process says of itself. What is not known is zero.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ProcessStatus {
+    /// Since when its certificate counts, ms since the Unix epoch.
+    pub certificate_start_ms: u64,
+    /// When its certificate ends, ms since the Unix epoch.
+    pub certificate_expiry_ms: u64,
+    /// Size of the volume that it writes to.
+    pub volume_size_bytes: u64,
+    /// Free room on that volume.
+    pub volume_free_bytes: u64,
+    /// Its clock, ms since the Unix epoch.
+    pub clock_ms: u64,
+}
+
+/// Looks at certificate and volume when it is asked.
+pub struct ProcessWatch {
+    tls: Arc<LiveTls>,
+    volume: Option<PathBuf>,
+    gauges: Gauges,
+    latest: Mutex<ProcessStatus>,
+}
+
+struct Gauges {
+    certificate_expiry: IntGauge,
+    authority_expiry: IntGauge,
+    volume_size: IntGauge,
+    volume_free: IntGauge,
+}
+
+impl ProcessWatch {
+    /// Of the process with these certificates that writes below the folder `volume`, if it writes anywhere. Its
+    /// gauges are in `metrics` from now on; there can be one of them for each process.
+    pub fn new(
+        metrics: &Metrics,
+        tls: Arc<LiveTls>,
+        volume: Option<PathBuf>,
+    ) -> Result<Self, MetricsError> {
+        let expiry = IntGaugeVec::new(
+            Opts::new(
+                "coffer_certificate_expiry_timestamp_seconds",
+                "When a certificate ends, in seconds since the Unix epoch",
+            ),
+            &["what"],
+        )?;
+        metrics.add(Box::new(expiry.clone()))?;
+        let gauges = Gauges {
+            certificate_expiry: expiry.with_label_values(&["own"]),
+            authority_expiry: expiry.with_label_values(&["authority"]),
+            volume_size: metrics.gauge("coffer_volume_size_bytes", "Size of the volume")?,
+            volume_free: metrics.gauge("coffer_volume_free_bytes", "Free room on the volume")?,
+        };
+        let watch = Self { tls, volume, gauges, latest: Mutex::default() };
+        watch.look();
+        Ok(watch)
+    }
+
+    /// Looks, and sets the gauges.
+    pub fn look(&self) -> ProcessStatus {
+        let validity = self.tls.validity().unwrap_or_default();
+        // A volume that cannot be looked at is one of which nothing is known; who writes to it learns why.
+        let volume = self.volume.as_ref().and_then(|volume| statvfs(volume).ok());
+        let bytes = |blocks: Option<u64>, unit: Option<u64>| {
+            blocks.unwrap_or(0).saturating_mul(unit.unwrap_or(0))
+        };
+        let unit = volume.as_ref().map(|volume| volume.f_frsize);
+        let status = ProcessStatus {
+            certificate_start_ms: validity.start_ms,
+            certificate_expiry_ms: validity.end_ms,
+            volume_size_bytes: bytes(volume.as_ref().map(|volume| volume.f_blocks), unit),
+            volume_free_bytes: bytes(volume.as_ref().map(|volume| volume.f_bavail), unit),
+            clock_ms: now_ms(),
+        };
+        let Gauges { certificate_expiry, authority_expiry, volume_size, volume_free } =
+            &self.gauges;
+        if let Some(end_ms) = self.tls.authority_end_ms() {
+            authority_expiry.set(gauge(end_ms / 1000));
+        }
+        certificate_expiry.set(gauge(status.certificate_expiry_ms / 1000));
+        volume_size.set(gauge(status.volume_size_bytes));
+        volume_free.set(gauge(status.volume_free_bytes));
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        status
+    }
+
+    /// What was seen at the last look, with the clock of this moment. It never waits for the volume.
+    pub fn latest(&self) -> ProcessStatus {
+        let latest = *self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        ProcessStatus { clock_ms: now_ms(), ..latest }
+    }
+
+    /// Looks again and again until `stop`, for a process that nothing else makes look. For a task of its own.
+    pub async fn watch(self: Arc<Self>, every: Duration, stop: CancellationToken) {
+        let mut tick = tokio::time::interval(every);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = tick.tick() => {}
+            }
+            let watch = Arc::clone(&self);
+            // A volume may take long to answer, and then only this waits for it.
+            if tokio::task::spawn_blocking(move || watch.look()).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+fn gauge(value: u64) -> i64 {
+    i64::try_from(value).unwrap_or(i64::MAX)
+}
+
+fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+    use crate::tls::ClientAuth;
+    use crate::tls::ca::{OneBoxCa, new_request};
+    use crate::tls::process_id::ProcessId;
+
+    /// Goal: what an alert goes by is in the metrics: the end of the certificate, and the room on the volume.
+    /// Method: a certificate that is issued here, and the volume the test writes to.
+    #[test]
+    fn certificate_and_volume_are_told_and_shown() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer = ProcessId::new("storage", [7; 16]).unwrap();
+        let files = OneBoxCa::ephemeral().unwrap().issue_into(dir.path(), &[], &peer).unwrap();
+        let tls = LiveTls::load(files, ClientAuth::Required).unwrap();
+        let metrics = Metrics::new("worker", [], []).unwrap();
+        let volume = dir.path().to_owned();
+        let status = ProcessWatch::new(&metrics, tls, Some(volume)).unwrap().look();
+
+        let days_left = (status.certificate_expiry_ms - status.clock_ms) / 86_400_000;
+        assert!((364..=365).contains(&days_left), "{days_left}");
+        assert!(status.certificate_start_ms < status.clock_ms);
+        assert!(status.volume_free_bytes > 0);
+        assert!(status.volume_free_bytes <= status.volume_size_bytes);
+        let text = metrics.text().unwrap();
+        let expiry = status.certificate_expiry_ms / 1000;
+        let line = format!("coffer_certificate_expiry_timestamp_seconds{{what=\"own\"}} {expiry}");
+        assert!(text.contains(&line), "{text}");
+        assert!(text.contains("coffer_volume_free_bytes "));
+    }
+
+    /// Goal: a certificate that is replaced while the process runs shows in what it tells and in its metrics, without
+    /// anybody asking. Method: another certificate in place of the first.
+    #[tokio::test]
+    async fn a_new_certificate_is_seen_by_itself() {
+        let dir = tempfile::tempdir().unwrap();
+        let peer = ProcessId::new("gateway", [7; 16]).unwrap();
+        let ca = OneBoxCa::ephemeral().unwrap();
+        let files = ca.issue_into(dir.path(), &[], &peer).unwrap();
+        let tls = LiveTls::load(files.clone(), ClientAuth::None).unwrap();
+        let metrics = Metrics::new("worker", [], []).unwrap();
+        let watch = Arc::new(ProcessWatch::new(&metrics, Arc::clone(&tls), None).unwrap());
+        let first = watch.latest();
+        assert_eq!((first.volume_size_bytes, first.volume_free_bytes), (0, 0));
+
+        let (request, key) = new_request().unwrap();
+        let life = Duration::from_secs(3600);
+        std::fs::write(&files.certificate, ca.issue_for(&request, &[], &peer, life).unwrap())
+            .unwrap();
+        std::fs::write(&files.key, key.as_bytes()).unwrap();
+        assert!(tls.reload().unwrap());
+        let stop = CancellationToken::new();
+        let every = Duration::from_millis(1);
+        let watching = tokio::spawn(Arc::clone(&watch).watch(every, stop.clone()));
+        let seen = async {
+            while watch.latest().certificate_expiry_ms == first.certificate_expiry_ms {
+                tokio::time::sleep(every).await;
+            }
+        };
+        tokio::time::timeout(Duration::from_secs(30), seen).await.unwrap();
+        let latest = watch.latest();
+        assert!(latest.certificate_expiry_ms < latest.clock_ms + 3_600_001);
+        let expiry = latest.certificate_expiry_ms / 1000;
+        assert!(metrics.text().unwrap().contains(&format!("{{what=\"own\"}} {expiry}")));
+        stop.cancel();
+        watching.await.unwrap();
+    }
+}

@@ -1,0 +1,144 @@
+//! New certificates for processes that have one: for the same id, names and key, so that the key stays where it
+//! is, and certificate and key fit together in whatever order files are copied.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use rcgen::{CertificateParams, SanType, SubjectPublicKeyInfo};
+use rustls::pki_types::CertificateDer;
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+
+use super::{OneBoxCa, OneBoxError, certificate_error};
+use crate::tls::process_id::{ProcessId, process_of_certificate};
+use crate::tls::{TlsError, Validity, read_certificates};
+
+/// Why a certificate cannot be renewed.
+#[derive(Debug, thiserror::Error)]
+pub enum RenewalError {
+    /// There is none, or it is not PEM.
+    #[error(transparent)]
+    Read(#[from] TlsError),
+    /// It is somebody else's.
+    #[error("the certificate names no process of a cluster")]
+    Unnamed,
+    /// Whoever made it is not this authority: the names in it are not to be trusted.
+    #[error("the certificate of {peer} was not issued by this cluster's authority")]
+    Foreign {
+        /// Whom it names.
+        peer: ProcessId,
+    },
+    /// There is no new one.
+    #[error(transparent)]
+    Issue(#[from] OneBoxError),
+}
+
+/// The certificate that a process has.
+#[derive(Clone, Debug)]
+pub struct Present {
+    certificate: CertificateDer<'static>,
+    peer: ProcessId,
+    validity: Validity,
+    /// Hosts that the next one is good for as well.
+    also: Vec<String>,
+}
+
+impl Present {
+    /// Reads the first certificate of a file.
+    pub fn read(path: &Path) -> Result<Self, RenewalError> {
+        let certificate = read_certificates(path)?.swap_remove(0);
+        let peer = process_of_certificate(std::slice::from_ref(&certificate));
+        let (Some(peer), Some(validity)) = (peer, Validity::of(&certificate)) else {
+            return Err(RenewalError::Unnamed);
+        };
+        Ok(Self { certificate, peer, validity, also: Vec::new() })
+    }
+
+    /// Whose it is.
+    pub const fn peer(&self) -> &ProcessId {
+        &self.peer
+    }
+
+    /// Has the next one be good for this host as well.
+    pub fn add_host(&mut self, host: &str) {
+        if !self.is_for(host) {
+            self.also.push(host.to_owned());
+        }
+    }
+
+    /// Whether it is good for a host name or an IP address, as it is written.
+    pub fn is_for(&self, host: &str) -> bool {
+        let Ok((_, leaf)) = parse_x509_certificate(&self.certificate) else { return false };
+        let named = leaf.subject_alternative_name().ok().flatten();
+        let address = host.parse::<IpAddr>().ok();
+        named.is_some_and(|named| {
+            named.value.general_names.iter().any(|name| match name {
+                GeneralName::DNSName(name) => name.eq_ignore_ascii_case(host),
+                GeneralName::IPAddress(bytes) => address.is_some() && ip_address(bytes) == address,
+                _ => false,
+            })
+        })
+    }
+
+    /// From when to when it counts.
+    pub const fn validity(&self) -> Validity {
+        self.validity
+    }
+
+    /// When half of its life is over, which is when it is time for a new one.
+    pub fn half(&self) -> SystemTime {
+        let Validity { start_ms, end_ms } = self.validity;
+        UNIX_EPOCH + Duration::from_millis(start_ms.midpoint(end_ms))
+    }
+}
+
+impl OneBoxCa {
+    /// Makes a certificate that says the same as `present`, and what was added to it, for the same key, and counts for
+    /// `life`. One that this authority did not issue, nor another that its file names, is refused.
+    pub fn renew(&self, present: &Present, life: Duration) -> Result<String, RenewalError> {
+        let peer = &present.peer;
+        let foreign = || RenewalError::Foreign { peer: peer.clone() };
+        let (_, leaf) =
+            parse_x509_certificate(&present.certificate).map_err(|_| RenewalError::Unnamed)?;
+        let is_ours = self.authorities().iter().any(|authority| {
+            parse_x509_certificate(authority)
+                .is_ok_and(|(_, it)| leaf.verify_signature(Some(it.public_key())).is_ok())
+        });
+        if !is_ours {
+            return Err(foreign());
+        }
+        let named = leaf.subject_alternative_name().ok().flatten().ok_or_else(foreign)?;
+        let mut names = Vec::new();
+        for name in &named.value.general_names {
+            names.push(match name {
+                GeneralName::DNSName(name) => SanType::DnsName(
+                    (*name).try_into().map_err(certificate_error("use a host name"))?,
+                ),
+                GeneralName::URI(uri) => {
+                    SanType::URI((*uri).try_into().map_err(certificate_error("name the peer"))?)
+                }
+                GeneralName::IPAddress(bytes) => match ip_address(bytes) {
+                    Some(address) => SanType::IpAddress(address),
+                    None => continue,
+                },
+                // Nobody looks for a server, or a process, under other kinds of names.
+                _ => continue,
+            });
+        }
+        let also = CertificateParams::new(present.also.clone())
+            .map_err(certificate_error("use a host name in a certificate"))?;
+        names.extend(also.subject_alt_names);
+        let key = SubjectPublicKeyInfo::from_der(leaf.public_key().raw)
+            .map_err(certificate_error("understand the key of a certificate"))?;
+        Ok(self.sign(&key, names, peer, life)?)
+    }
+}
+
+fn ip_address(bytes: &[u8]) -> Option<IpAddr> {
+    let four = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+    four.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,63 @@
+//! The certificate of a person's machine that gives chunks to others (docs/formats/sessions.md). It vouches for itself, and
+//! names the session that the machine takes part with, so that nobody can pass it off as their own.
+
+use std::path::Path;
+
+use coffer_model::session::CertificateHash;
+use x509_parser::extensions::GeneralName;
+
+use crate::tls::TlsFiles;
+use crate::tls::ca::{OneBoxError, self_signed_into};
+
+/// What every such certificate is good for.
+pub const PEER_SERVER_NAME: &str = "peer.coffer.internal";
+
+/// The name for one session. A label of a host name has no room for the whole hash.
+fn session_name(session: &CertificateHash) -> String {
+    let hash = &session.as_hash().as_bytes()[..16];
+    format!(
+        "{}.{PEER_SERVER_NAME}",
+        hash.iter().map(|byte| format!("{byte:02x}")).collect::<String>()
+    )
+}
+
+/// Makes the certificate of a machine, and puts it and its key into `dir`.
+pub fn peer_certificate_into(
+    dir: &Path,
+    session: &CertificateHash,
+) -> Result<TlsFiles, OneBoxError> {
+    self_signed_into(dir, &[PEER_SERVER_NAME.to_owned(), session_name(session)])
+}
+
+/// Whether a certificate, DER, names this session.
+pub fn names_session(certificate: &[u8], session: &CertificateHash) -> bool {
+    let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
+    let Ok(Some(names)) = parsed.subject_alternative_name() else { return false };
+    let wanted = session_name(session);
+    names
+        .value
+        .general_names
+        .iter()
+        .any(|name| matches!(name, GeneralName::DNSName(name) if *name == wanted))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use coffer_model::hash::Hash;
+
+    use super::*;
+    use crate::tls::read_certificates;
+
+    #[test]
+    fn a_certificate_names_one_session() {
+        let dir = tempfile::tempdir().unwrap();
+        let session = |number| CertificateHash::from_hash(Hash::from_bytes([number; 32]));
+        let files = peer_certificate_into(dir.path(), &session(1)).unwrap();
+        let certificate = read_certificates(&files.certificate).unwrap().swap_remove(0);
+        assert!(names_session(&certificate, &session(1)));
+        assert!(!names_session(&certificate, &session(2)));
+        assert!(!names_session(b"no certificate", &session(1)));
+    }
+}
