@@ -33,18 +33,19 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
-use crate::change::{PlannedOp, Signing, Submitted, submit};
-use crate::clock::LogClock;
-use crate::contact::{Endpoint, Pinned, StateDir};
-use crate::error::ClientError;
-use crate::node::{FIRST_KEY, Keys, seal_attributes};
+use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::metadata::inode::{FIRST_KEY, Keys, seal_attributes};
+use crate::metadata::verify::{Checked, Verifier, user_record};
 use crate::session::Session;
-use crate::state::SessionState;
+use crate::session::state::SessionState;
+use crate::transport::pinning::{Endpoint, Pinned, StateDir};
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
-use crate::verify::{Checked, Verifier, user_record};
+use crate::types::error::ClientError;
+use crate::util::clock::LogClock;
 
 mod pins;
 mod renewal;
+pub(crate) mod sessions;
 #[cfg(test)]
 pub(crate) use renewal::NewKeys;
 

@@ -5,6 +5,8 @@
 //! each on a machine of their own, and is then submitted. Where one signature is enough, the same three
 //! steps follow each other at once.
 
+pub(crate) mod audit;
+
 use coffer_model::descriptor::{Descriptor, Followed};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
@@ -16,11 +18,11 @@ use coffer_model::signing::{PublicKey, Signer};
 use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
 
-use crate::clock::own_ms;
-use crate::contact::{Endpoint, Pinned, StateDir, later};
-use crate::error::ClientError;
+use crate::namespace::usage;
+use crate::transport::pinning::{Endpoint, Pinned, StateDir, later};
 use crate::transport::{GatewayTransport, Transport};
-use crate::usage;
+use crate::types::error::ClientError;
+use crate::util::clock::own_ms;
 
 /// A cluster, as an administrator sees it.
 pub struct Administration {

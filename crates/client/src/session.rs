@@ -3,6 +3,7 @@
 
 mod shared;
 mod skipped;
+pub mod state;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -17,32 +18,34 @@ use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 
 use self::shared::Shared;
-use crate::content::FileReader;
-use crate::error::ClientError;
-use crate::find::{FindLimits, Hit};
-use crate::groups::{GroupChange, GroupItem, GroupMember};
-use crate::history::{Gone, Which};
-use crate::messages::{Inbox, Message, Outgoing, Wanted};
-use crate::names::Page;
-use crate::options::{GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions};
-use crate::past::Moment;
-use crate::progress::{Progress, Report, TreeReport};
-use crate::published::{PublishOptions, PublishPreview, Published};
-use crate::relink::AccessEffect;
-use crate::restore_tree::{SetBack, SetBackMode};
-use crate::sharing::SharedItem;
-use crate::source::PieceStream;
-use crate::state::SessionState;
-use crate::state_dir::StateDir;
-use crate::sync::SyncReport;
+use crate::admin::audit::names;
+use crate::file::input::PieceStream;
+use crate::file::reader::FileReader;
+use crate::file::{append, download, edit, restore, upload};
+use crate::history::past::{self, Moment};
+use crate::history::trash::{self, TrashItem};
+use crate::history::versions::{self, Gone, Which};
+use crate::local::state_dir::StateDir;
+use crate::metadata::known_keys;
+use crate::namespace::acl::groups::{self, GroupChange, GroupItem, GroupMember};
+use crate::namespace::acl::sharing::SharedItem;
+use crate::namespace::find::{self, FindLimits, Hit};
+use crate::namespace::names::{self, Page};
+use crate::namespace::relink::AccessEffect;
+use crate::namespace::usage::HomeUsage;
+use crate::namespace::walk::{self, TreeWalk, Visit};
+use crate::peer::messages::{self, Inbox, Message, Outgoing, Wanted};
+use crate::peer::published::{self, PublishOptions, PublishPreview, Published};
+use crate::session::state::SessionState;
 use crate::transport::{ChunkRoute, Reach, Ways};
-use crate::trash::TrashItem;
-use crate::usage::HomeUsage;
-use crate::walk::{TreeWalk, Visit};
-use crate::{
-    append, check, download, edit, find, get_tree, groups, history, messages, names, past, people,
-    published, put_tree, restore, restore_tree, sync, trash, upload, walk, whose,
+use crate::tree::restore::{self, SetBack, SetBackMode};
+use crate::tree::sync::{self, SyncReport};
+use crate::tree::{check, get, put};
+use crate::types::error::ClientError;
+use crate::types::options::{
+    GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
 };
+use crate::types::progress::{Progress, Report, TreeReport};
 
 /// A logged-in user. Clones share everything.
 #[derive(Clone)]
@@ -198,7 +201,7 @@ impl Session {
         mode: SetBackMode,
         progress: Arc<dyn Progress>,
     ) -> Result<SetBack, ClientError> {
-        restore_tree::restore_tree(self, path, moment, mode, progress).await
+        restore::restore_tree(self, path, moment, mode, progress).await
     }
 
     // -- Sharing -------------------------------------------------------------------------------------
@@ -235,12 +238,12 @@ impl Session {
     /// The public key by which the user knows somebody: the one that this name had when they first met, or one that it has signed
     /// for since.
     pub async fn fingerprint(&self, user: &UserName) -> Result<PublicKey, ClientError> {
-        people::fingerprint(self, user).await
+        known_keys::fingerprint(self, user).await
     }
 
     /// Takes the key that the cluster names for somebody, though it is another one than before, and gives it.
     pub async fn accept_key(&self, user: &UserName) -> Result<PublicKey, ClientError> {
-        people::accept(self, user).await
+        known_keys::accept(self, user).await
     }
 
     // -- Publishing, and messages ---------------------------------------------------------------------
@@ -350,7 +353,7 @@ impl Session {
 
     /// All that a path has held, newest first: versions of files, and directories.
     pub async fn versions(&self, path: &RemotePath) -> Result<Vec<VersionInfo>, ClientError> {
-        history::versions(self, path).await
+        versions::versions(self, path).await
     }
 
     /// One page of what a path has held, newest first.
@@ -360,7 +363,7 @@ impl Session {
         page_size: u32,
         token: Option<&str>,
     ) -> Result<Page<VersionInfo>, ClientError> {
-        history::versions_page(self, path, page_size, token).await
+        versions::versions_page(self, path, page_size, token).await
     }
 
     /// The names of users and groups by their ids; who is gone has none.
@@ -368,7 +371,7 @@ impl Session {
         &self,
         ids: &BTreeSet<PrincipalId>,
     ) -> Result<BTreeMap<PrincipalId, UserName>, ClientError> {
-        whose::names(self, ids).await
+        names::names(self, ids).await
     }
 
     /// The root of the user's home.
@@ -381,7 +384,7 @@ impl Session {
         &self,
         inodes: &BTreeSet<InodeId>,
     ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
-        whose::paths(self, inodes).await
+        names::paths(self, inodes).await
     }
 
     /// All that a path has led to, the latest first.
@@ -667,7 +670,7 @@ impl Session {
         options: &PutTreeOptions,
         progress: Arc<dyn Progress>,
     ) -> Result<TreeReport, ClientError> {
-        put_tree::put_tree(self, local, remote, options, progress).await
+        put::put_tree(self, local, remote, options, progress).await
     }
 
     /// Gets a remote directory with everything in it into a local one, which is made where it is
@@ -680,7 +683,7 @@ impl Session {
         options: &GetOptions,
         progress: Arc<dyn Progress>,
     ) -> Result<TreeReport, ClientError> {
-        get_tree::get_tree(self, remote, local, options, progress).await
+        get::get_tree(self, remote, local, options, progress).await
     }
 
     /// Makes a remote directory like a local one.

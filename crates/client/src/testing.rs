@@ -39,12 +39,12 @@ use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
-use crate::change::{Signing, Submitted, submit};
-use crate::clock::LogClock;
-use crate::contact::{Pinned, StateDir};
+use crate::metadata::commit::{Signing, Submitted, submit};
 use crate::session::Session;
-use crate::state::SessionState;
+use crate::session::state::SessionState;
+use crate::transport::pinning::{Pinned, StateDir};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
+use crate::util::clock::LogClock;
 
 pub(crate) mod peers;
 

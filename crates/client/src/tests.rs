@@ -18,15 +18,15 @@ use coffer_model::object::Kind;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::contact::StateDir;
-use crate::error::ClientError;
-use crate::options::{GetOptions, PutOptions, WriteOptions};
-use crate::progress::{Report, Silent, Tally};
-use crate::resolve::{Located, attrs_and_head};
+use crate::file::input::Source;
+use crate::file::upload::{Committed, NewContent, Target};
+use crate::namespace::resolve::{Located, attrs_and_head};
 use crate::session::Session;
-use crate::source::Source;
 use crate::testing::{FakeCluster, KEEP_MS, START_MS, TestUser};
-use crate::upload::{Committed, NewContent, Target};
+use crate::transport::pinning::StateDir;
+use crate::types::error::ClientError;
+use crate::types::options::{GetOptions, PutOptions, WriteOptions};
+use crate::types::progress::{Report, Silent, Tally};
 
 mod appends;
 mod attacks;

@@ -21,6 +21,7 @@ mod cluster;
 mod direct;
 mod gateway;
 mod peers;
+pub mod pinning;
 mod repeat;
 mod servers;
 mod unreached;

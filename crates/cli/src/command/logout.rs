@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use coffer_client::Session;
-use coffer_client::contact::StateDir;
+use coffer_client::transport::pinning::StateDir;
 use serde_json::json;
 
 use crate::console::Console;

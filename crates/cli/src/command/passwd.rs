@@ -3,15 +3,14 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use coffer_client::contact::StateDir;
+use coffer_client::transport::pinning::StateDir;
 use coffer_client::{Engine, OpenSessions};
 use serde_json::json;
 
 use super::account::{show_code, user_name};
 use crate::args::PasswordArgs;
 use crate::console::Console;
-use crate::output;
-use crate::password;
+use crate::{output, password};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Passwd {

@@ -10,9 +10,9 @@ use coffer_model::object::UserLeaf;
 use coffer_model::op::{Change, Op};
 
 use super::{Account, Engine};
-use crate::change::{PlannedOp, Signing, submit};
-use crate::error::ClientError;
-use crate::people::People;
+use crate::metadata::commit::{PlannedOp, Signing, submit};
+use crate::metadata::known_keys::People;
+use crate::types::error::ClientError;
 
 impl Engine {
     /// Writes into the keyring whom the user has met on this machine since the last login. Where that fails, the next login does
@@ -76,10 +76,10 @@ mod tests {
     use coffer_model::object::{Leaf, LeafHash, Object};
 
     use super::*;
-    use crate::clock::LogClock;
-    use crate::contact::StateDir;
+    use crate::metadata::verify::Checked;
     use crate::testing::{FakeCluster, TestUser};
-    use crate::verify::Checked;
+    use crate::transport::pinning::StateDir;
+    use crate::util::clock::LogClock;
 
     fn account(user: &TestUser) -> Account {
         let object = Object::User(user.name.clone());

@@ -15,9 +15,9 @@ use coffer_model::op::{Change, Op, renewal_bytes};
 use coffer_model::signing::{Domain, Signer};
 
 use super::{Account, Engine, Registered, Whose, parse_password};
-use crate::change::{PlannedOp, Signing, Submitted, submit};
-use crate::error::ClientError;
-use crate::state::SessionState;
+use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::session::state::SessionState;
+use crate::types::error::ClientError;
 
 /// New keys of a user, with the home under a new root key.
 pub(crate) struct NewKeys {

@@ -4,7 +4,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::Session;
-use crate::error::ClientError;
+use crate::types::error::ClientError;
 
 /// Failures that are kept for the report; the first ones say enough.
 const SKIPPED_MAX: usize = 100;

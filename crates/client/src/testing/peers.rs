@@ -25,9 +25,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
-use crate::rate_limit::RateLimit;
 use crate::testing::{FakeCluster, ready, unused};
 use crate::transport::{Answer, Credentials, PeerEvents, PeersTransport};
+use crate::util::rate_limit::RateLimit;
 
 /// What a cluster says of people's machines.
 #[derive(Default)]

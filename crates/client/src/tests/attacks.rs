@@ -18,13 +18,13 @@ use coffer_service::grpc::status::status;
 use tonic::Code;
 
 use super::{MIB, World, noise, path, put, read};
-use crate::contact::StateDir;
-use crate::error::ClientError;
-use crate::options::PutOptions;
-use crate::resolve::attrs_and_head;
+use crate::metadata::verify::{Proven, object_query};
+use crate::namespace::resolve::attrs_and_head;
 use crate::session::Session;
-use crate::state::SessionFile;
-use crate::verify::{Proven, object_query};
+use crate::session::state::SessionFile;
+use crate::transport::pinning::StateDir;
+use crate::types::error::ClientError;
+use crate::types::options::PutOptions;
 
 fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Tampered { .. }))

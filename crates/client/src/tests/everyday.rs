@@ -2,8 +2,8 @@
 
 use super::syncs::APPLY;
 use super::*;
-use crate::options::PutTreeOptions;
-use crate::xattrs;
+use crate::local::xattrs;
+use crate::types::options::PutTreeOptions;
 
 /// Goal: a tree from macOS, where accents are characters of their own, goes in and is kept in step in both directions, without a
 /// second file of the same name. Two files of one name are not taken for one.

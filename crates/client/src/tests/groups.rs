@@ -5,9 +5,9 @@ use coffer_model::object::Role;
 
 use super::sharing::{People, names, write};
 use super::*;
-use crate::groups::GroupChange;
-use crate::sharing::AccessChange;
-use crate::verify::Vault;
+use crate::metadata::verify::Vault;
+use crate::namespace::acl::groups::GroupChange;
+use crate::namespace::acl::sharing::AccessChange;
 
 pub(super) fn user(name: &str) -> UserName {
     name.parse().unwrap()

@@ -8,11 +8,11 @@ use coffer_proto::v1 as pb;
 use proptest::prelude::*;
 
 use super::*;
-use crate::history::{How, Which};
-use crate::options::Guards;
-use crate::past::Moment;
-use crate::progress::Silent;
-use crate::restore_tree::{SetBack, SetBackMode};
+use crate::history::past::Moment;
+use crate::history::versions::{How, Which};
+use crate::tree::restore::{SetBack, SetBackMode};
+use crate::types::options::Guards;
+use crate::types::progress::Silent;
 
 /// What a path has held, newest first: its number, its length, and how it left.
 async fn rows(world: &World, of: &str) -> Vec<(u64, u64, Option<How>)> {

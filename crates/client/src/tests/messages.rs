@@ -5,8 +5,8 @@ use coffer_model::object::Role;
 use super::peers::texts;
 use super::sharing::{People, names, write};
 use super::*;
-use crate::groups::GroupChange;
-use crate::messages::{Outgoing, Wanted};
+use crate::namespace::acl::groups::GroupChange;
+use crate::peer::messages::{Outgoing, Wanted};
 
 #[tokio::test]
 async fn a_directory_is_delivered_whole_or_not_at_all() {

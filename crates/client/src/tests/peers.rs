@@ -6,10 +6,10 @@ use coffer_model::object::Role;
 
 use super::sharing::{People, names, write};
 use super::*;
-use crate::cache::ChunkCache;
-use crate::lend::{LendOptions, Lent};
-use crate::messages::{Incoming, Outgoing, Wanted};
-use crate::published::PublishOptions;
+use crate::local::cache::ChunkCache;
+use crate::peer::lend::{LendOptions, Lent};
+use crate::peer::messages::{Incoming, Outgoing, Wanted};
+use crate::peer::published::PublishOptions;
 use crate::testing::peers::{FakePeer, Manner};
 
 /// A file, and machines of other people that say they have it.
@@ -214,8 +214,8 @@ async fn what_is_published_is_found_and_read_by_everybody() {
     assert!(read(ada, "/ada/diary").await.unwrap() == b"mine");
 }
 
-pub(super) fn texts(inbox: &crate::messages::Inbox) -> Vec<String> {
-    let text = |message: &crate::messages::Message| match &message.content {
+pub(super) fn texts(inbox: &crate::peer::messages::Inbox) -> Vec<String> {
+    let text = |message: &crate::peer::messages::Message| match &message.content {
         Incoming::Text(text) => text.clone(),
         Incoming::File { name, bytes, .. } => format!("{name}: {bytes}"),
     };

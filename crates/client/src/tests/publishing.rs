@@ -5,9 +5,9 @@ use coffer_model::object::Role;
 use super::peers::about;
 use super::sharing::{People, names, write};
 use super::*;
-use crate::groups::GroupChange;
-use crate::published::PublishOptions;
-use crate::sharing::AccessChange;
+use crate::namespace::acl::groups::GroupChange;
+use crate::namespace::acl::sharing::AccessChange;
+use crate::peer::published::PublishOptions;
 
 const COPY: PublishOptions = PublishOptions { about: None, moves: false, replace: false };
 const MOVE: PublishOptions = PublishOptions { about: None, moves: true, replace: false };

@@ -15,7 +15,7 @@ use tonic::Code;
 
 use super::sharing::{People, write};
 use super::*;
-use crate::verify::id_bytes;
+use crate::metadata::verify::id_bytes;
 
 /// Who is told.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use coffer_model::object::Role;
 
 use super::sharing::{People, names, write};
 use super::*;
-use crate::groups::GroupChange;
+use crate::namespace::acl::groups::GroupChange;
 
 /// Goal: whoever gets new keys keeps everything, others follow without being asked, and the old keys open nothing that comes
 /// later. Method: Bob has files, shares with Ada, is in a folder and a group of hers, and wrote in both before.

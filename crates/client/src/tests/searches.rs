@@ -6,7 +6,7 @@ use coffer_model::object::Role;
 
 use super::sharing::{People, write};
 use super::*;
-use crate::find::FindLimits;
+use crate::namespace::find::FindLimits;
 
 /// Looks for names with an `x` in parts of at most `found` and `looked_at`; gives how often each was found, and in how many parts.
 /// `between` runs between parts.

@@ -12,12 +12,12 @@ use tonic::Status;
 use super::sharing::{People, names};
 use super::trees::{plant, shape};
 use super::{World, noise, path};
-use crate::error::ClientError;
-use crate::options::{GetOptions, PutTreeOptions, SyncOptions};
-use crate::progress::{Progress, Silent};
-use crate::sharing::AccessChange;
-use crate::sync::removals::REMOVALS_MAX;
-use crate::sync::{Difference, Emptied, Step, SyncReport};
+use crate::namespace::acl::sharing::AccessChange;
+use crate::tree::sync::removals::REMOVALS_MAX;
+use crate::tree::sync::{Difference, Emptied, Step, SyncReport};
+use crate::types::error::ClientError;
+use crate::types::options::{GetOptions, PutTreeOptions, SyncOptions};
+use crate::types::progress::{Progress, Silent};
 
 /// Writes down what was told.
 #[derive(Default)]

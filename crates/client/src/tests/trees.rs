@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::error::ClientError;
-use crate::local::{LocalDir, Unfinished};
-use crate::local_trash::TRASH;
-use crate::options::{GetOptions, PutOptions, PutTreeOptions};
-use crate::progress::{Progress, Silent, TreeReport};
-use crate::upload::plain_attrs;
+use crate::file::upload::plain_attrs;
+use crate::local::dir::{LocalDir, Unfinished};
+use crate::local::trash::TRASH;
+use crate::types::error::ClientError;
+use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
+use crate::types::progress::{Progress, Silent, TreeReport};
 
 /// What can be compared of a tree: path, kind and mode, time, content. What a sync removed is no part of it.
 pub(super) fn shape(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {

@@ -14,9 +14,9 @@ use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
 use futures_util::future::BoxFuture;
 
-use crate::contact::Pinned;
 use crate::transport::direct::{Direct, Patience, Tried};
 use crate::transport::gateway::GatewayTransport;
+use crate::transport::pinning::Pinned;
 use crate::transport::repeat::{CHUNK_TIMEOUT, Repeats};
 use crate::transport::{Answer, Credentials, PeersTransport, Reach, Traffic, Transport, Ways};
 

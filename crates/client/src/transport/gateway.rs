@@ -21,13 +21,13 @@ use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::error::ClientError;
 use crate::transport::repeat::{CALL_TIMEOUT, CHUNK_TIMEOUT, Repeats};
 use crate::transport::servers::{
     Connections, Servers, is_of_another_time, server_time, wrong_clock,
 };
 use crate::transport::unreached::{self, DISTRUSTED_MIN, TELL_AFTER};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
+use crate::types::error::ClientError;
 
 /// The most gateway addresses of one transport.
 const SERVERS_MAX: usize = 64;

@@ -9,7 +9,7 @@ use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
 use coffer_service::grpc::status::reason_of;
 use tonic::Status;
 
-use crate::error::is_snapshot_gone;
+use crate::types::error::is_snapshot_gone;
 
 /// How long one attempt of a small call may take. A server that died without a word costs this much.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);

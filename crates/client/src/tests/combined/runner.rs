@@ -9,7 +9,7 @@ use super::execute::Cluster;
 use super::history::History;
 use super::operations::{Operation, Step};
 use super::predict::{Expect, predict};
-use crate::error::ClientError;
+use crate::types::error::ClientError;
 
 /// Time is paused and advances only while the engine waits, so only a retry loop takes this long.
 const STEP_TIME_MAX: Duration = Duration::from_secs(5);

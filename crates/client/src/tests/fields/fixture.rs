@@ -19,16 +19,16 @@ use tempfile::TempDir;
 use super::gateway::Gateway;
 use super::keys::Keys;
 use super::operations::PUBLISH;
-use crate::groups::GroupChange;
-use crate::messages::Outgoing;
-use crate::options::PutOptions;
-use crate::progress::Silent;
+use crate::local::state_dir::StateDir;
+use crate::namespace::acl::groups::GroupChange;
+use crate::namespace::acl::sharing::AccessChange;
+use crate::peer::messages::Outgoing;
 use crate::session::Session;
-use crate::sharing::AccessChange;
-use crate::state::SessionState;
-use crate::state_dir::StateDir;
+use crate::session::state::SessionState;
 use crate::testing::{FakeCluster, START_MS};
 use crate::tests::{noise, path};
+use crate::types::options::PutOptions;
+use crate::types::progress::Silent;
 
 /// A user, and the folder that they work in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

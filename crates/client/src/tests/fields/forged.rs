@@ -23,7 +23,7 @@ use super::gateway::Hook;
 use super::operations::operation;
 use super::run::Run;
 use super::wire::Message;
-use crate::sharing::AccessChange;
+use crate::namespace::acl::sharing::AccessChange;
 use crate::tests::path;
 
 /// A vault's current record, to be edited and signed as its successor.

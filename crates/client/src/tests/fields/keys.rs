@@ -14,7 +14,7 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Leaf, Object, key_in
 use coffer_model::op::Op;
 
 use super::gateway::Submitted;
-use crate::state::SessionState;
+use crate::session::state::SessionState;
 
 /// A submitted op without its random parts.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]

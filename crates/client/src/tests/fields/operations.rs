@@ -13,19 +13,19 @@ use futures_util::future::LocalBoxFuture;
 
 use super::fixture::{Actor, EARLIER_MS, GUEST, MEMBER, OWNER, give, name, named_put, take};
 use super::gateway::{Gateway, Server};
-use crate::error::ClientError;
-use crate::find::FindLimits;
-use crate::groups::GroupChange;
-use crate::history::Which;
-use crate::messages::{Outgoing, Wanted};
-use crate::options::{GetOptions, PutOptions, PutTreeOptions, SyncOptions, WriteOptions};
-use crate::past::Moment;
-use crate::progress::Silent;
-use crate::published::PublishOptions;
-use crate::restore_tree::SetBackMode;
+use crate::history::past::Moment;
+use crate::history::versions::Which;
+use crate::namespace::acl::groups::GroupChange;
+use crate::namespace::acl::sharing::AccessChange;
+use crate::namespace::find::FindLimits;
+use crate::peer::messages::{Outgoing, Wanted};
+use crate::peer::published::PublishOptions;
 use crate::session::Session;
-use crate::sharing::AccessChange;
 use crate::tests::{noise, path};
+use crate::tree::restore::SetBackMode;
+use crate::types::error::ClientError;
+use crate::types::options::{GetOptions, PutOptions, PutTreeOptions, SyncOptions, WriteOptions};
+use crate::types::progress::Silent;
 
 pub(super) type Output = Result<Vec<String>, ClientError>;
 

@@ -15,9 +15,9 @@ use super::fixture::{Actor, Fixture, GUEST, MEMBER, OWNER};
 use super::gateway::Hook;
 use super::operations::{FAY, NEW_OWNER, operation};
 use super::wire::Message;
-use crate::error::ClientError;
-use crate::node::{FIRST_KEY, Wrapped, seal_entry};
+use crate::metadata::inode::{FIRST_KEY, Wrapped, seal_entry};
 use crate::tests::path;
+use crate::types::error::ClientError;
 
 trait Wire: prost::Message + Default + Clone + 'static {}
 impl<T: prost::Message + Default + Clone + 'static> Wire for T {}

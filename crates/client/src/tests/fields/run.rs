@@ -12,8 +12,8 @@ use super::gateway::{Call, Gateway, Hook, Server};
 use super::keys::{Keys, Write};
 use super::operations::{Context, Operation, Output, content};
 use super::wire::Message;
-use crate::error::ClientError;
-use crate::state_dir::StateDir;
+use crate::local::state_dir::StateDir;
+use crate::types::error::ClientError;
 
 /// Output fields that show unsigned times, log positions and counts.
 const UNSIGNED: [&str; 8] =

@@ -3,17 +3,16 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::faults::{Machine, Panel, Settings};
 use coffer_chaos::{Build, Cluster, password, wait_for};
-use coffer_client::contact::StateDir;
+use coffer_client::transport::pinning::StateDir;
 use coffer_client::{ChunkRoute, Session, SessionFile};
 use coffer_proto::v1::GetStatusResponse;
 use rustix::process::geteuid;

@@ -1,0 +1,142 @@
+//! The open sessions of a user, on all machines.
+//!
+//! Which ones there are is known from the audit log, by the word of servers; whether one is open, and that the user has opened
+//! it, is proven.
+
+use std::collections::BTreeMap;
+
+use coffer_model::audit::EventQuery;
+use coffer_model::hash::Hash;
+use coffer_model::object::{Leaf, LeafHash, Object, SessionLeaf};
+use coffer_model::op::{Change, Op};
+use coffer_model::session::{CertificateHash, SESSION_MS_MAX, SignedCertificate};
+use coffer_proto::QUERIES_PER_READ;
+
+use crate::metadata::commit::PlannedOp;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::util::clock::own_ms;
+
+/// What begins and ends sessions in the audit log.
+const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
+/// The latest sessions that are looked at; more logins in 12 hours are those of programs.
+const SESSIONS_MAX: usize = 1000;
+/// By how much clocks of members may differ.
+const CLOCKS_MS: u64 = 60 * 60 * 1000;
+
+/// A session that is open.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionInfo {
+    /// What names it.
+    pub id: CertificateHash,
+    /// When it began, ms since the Unix epoch.
+    pub began_ms: u64,
+    /// When it ends by itself.
+    pub expires_ms: u64,
+    /// Whether it is the one that asks.
+    pub is_this: bool,
+    /// The address that it was opened from.
+    pub from: Option<String>,
+    /// What opened it.
+    pub program: Option<String>,
+    certificate: SignedCertificate,
+}
+
+fn hash_of(text: &str) -> Option<Hash> {
+    let mut hash = [0; 32];
+    hex::decode_to_slice(text, &mut hash).ok()?;
+    Some(Hash::from_bytes(hash))
+}
+
+/// Where a session was opened, by the word of a server.
+#[derive(Default)]
+struct Opened {
+    from: Option<String>,
+    program: Option<String>,
+}
+
+impl Session {
+    /// The sessions of the user that are open, the oldest first.
+    pub async fn open_sessions(&self) -> Result<Vec<SessionInfo>, ClientError> {
+        let mut opened = self.opened_lately().await?;
+        let this = self.connection().credentials.certificate();
+        opened.entry(this).or_default();
+        let ids: Vec<CertificateHash> = opened.keys().copied().collect();
+        let mut open = Vec::new();
+        for some in ids.chunks(QUERIES_PER_READ) {
+            let leaves =
+                futures_util::future::try_join_all(some.iter().map(|id| self.session_leaf(*id)))
+                    .await?;
+            for (id, leaf) in some.iter().zip(leaves) {
+                let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
+                let content = &certificate.certificate;
+                let is_own = content.principal == self.principal();
+                if !is_own || closed || content.expires <= self.connection().clock.now() {
+                    continue;
+                }
+                let Opened { from, program } = opened.remove(id).unwrap_or_default();
+                open.push(SessionInfo {
+                    id: *id,
+                    began_ms: content.issued.unix_ms(),
+                    expires_ms: content.expires.unix_ms(),
+                    is_this: *id == this,
+                    from,
+                    program,
+                    certificate,
+                });
+            }
+        }
+        open.sort_by_key(|session| (session.began_ms, session.id));
+        Ok(open)
+    }
+
+    /// Ends a session, so that its key counts no more.
+    pub async fn end_session(&self, session: &SessionInfo) -> Result<(), ClientError> {
+        self.close_session(session.certificate.clone()).await
+    }
+
+    pub(crate) async fn close_session(
+        &self,
+        certificate: SignedCertificate,
+    ) -> Result<(), ClientError> {
+        let key = certificate.certificate.hash();
+        let object = Object::Session(key);
+        let open = Leaf::Session(SessionLeaf { certificate: certificate.clone(), closed: false });
+        let expected = Some(LeafHash::of(&self.connection().cluster, &object, None, &open));
+        let leaf = SessionLeaf { certificate, closed: true };
+        let op = Op::CloseSession { session: Change { key, expected, leaf } };
+        let outcome = self.changes()?.apply(PlannedOp::new(op, Vec::new())).await?;
+        outcome.map_err(|rejection| ClientError::rejected(rejection, "the session"))?;
+        self.save_marks().await
+    }
+
+    /// Sessions that may still be open: those that began within the time that one lasts, and after the last end of all.
+    async fn opened_lately(&self) -> Result<BTreeMap<CertificateHash, Opened>, ClientError> {
+        let query = EventQuery {
+            since_ms: own_ms().saturating_sub(SESSION_MS_MAX + CLOCKS_MS),
+            user: self.name().to_string(),
+            actions: ACTIONS.map(str::to_owned).to_vec(),
+            ..EventQuery::default()
+        };
+        let mut events = self.audit_events(query).await?;
+        let mut opened: Vec<(CertificateHash, Opened)> = Vec::new();
+        while let Some(event) = events.next().await? {
+            if event.text("decision") != Some("allowed") {
+                continue;
+            }
+            if event.text("action") != Some("open_session") {
+                opened.clear();
+                continue;
+            }
+            // Members of an earlier release do not say which one was opened.
+            let Some(id) = event.text("session").and_then(hash_of) else { continue };
+            let text = |field| event.text(field).map(str::to_owned);
+            let place = Opened { from: text("from"), program: text("user_agent") };
+            opened.push((CertificateHash::from_hash(id), place));
+            if opened.len() > SESSIONS_MAX {
+                opened.remove(0);
+            }
+        }
+        Ok(opened.into_iter().collect())
+    }
+}

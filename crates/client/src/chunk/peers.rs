@@ -1,0 +1,262 @@
+//! Chunks from people's machines instead of the servers, where some are near that have them. All they give is checked by its id,
+//! and what they do not give comes from the servers: a machine that lies, stalls or leaves costs time, and no byte is wrong.
+//!
+//! This file keeps the connections to such machines. [`file`] chooses which of them is asked for a chunk.
+
+mod division;
+mod file;
+
+use std::collections::{HashMap, HashSet};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coffer_model::id::{ChunkId, ClusterId};
+use coffer_model::session::PROOF_HEADER;
+use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect};
+use coffer_service::grpc::status::reason_of;
+use coffer_service::tls::client_config_without_certificate;
+use coffer_service::tls::peer_certificate::PEER_SERVER_NAME;
+use futures_util::future::select_ok;
+use rustls::pki_types::CertificateDer;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, timeout};
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request};
+
+pub(crate) use self::division::PeerId;
+pub(crate) use self::file::{FILE_BYTES_MIN, FileSources};
+use crate::local::cache::ChunkCache;
+use crate::metadata::connection::Connection;
+use crate::transport::{Traffic, own_network};
+
+/// How long connecting to a machine may take.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long one chunk may take.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a call pauses that a machine has refused for its upload limit.
+const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
+/// Calls to one machine under way.
+const CALLS_PER_PEER: usize = 4;
+/// A machine that could not be reached is left alone for so long.
+const AVOIDED_FOR: Duration = Duration::from_secs(30);
+/// Connections that are tried within a minute. Whoever names addresses cannot send many clients to many places.
+const ATTEMPTS_PER_MINUTE: u32 = 256;
+/// Ports below are those of other services.
+const PORT_MIN: u16 = 1024;
+
+/// What a session knows of other machines.
+pub(crate) struct Sources {
+    connection: Arc<Connection>,
+    /// Where this machine keeps chunks for others; none where nothing is written.
+    cache: Option<PathBuf>,
+    links: Mutex<HashMap<PeerId, Link>>,
+    /// Gave something else than was asked for.
+    liars: Mutex<HashSet<PeerId>>,
+    attempts: Mutex<(Option<Instant>, u32)>,
+    calls: AtomicU64,
+    bytes: AtomicU64,
+}
+
+#[derive(Clone)]
+enum Link {
+    Open(Peer),
+    /// Could not be reached then.
+    Failed(Instant),
+}
+
+/// A machine that was reached, and showed the certificate that it has to.
+#[derive(Clone)]
+struct Peer {
+    channel: Channel,
+    calls: Arc<Semaphore>,
+}
+
+/// What a machine came to when it was asked for a chunk.
+enum Given {
+    Bytes(Bytes),
+    NotYet,
+    /// It has enough calls under way.
+    Busy,
+    /// It serves nobody until the metadata members answer it again.
+    Paused,
+    Failed,
+}
+
+impl Sources {
+    pub(crate) fn new(connection: &Arc<Connection>, cache: Option<PathBuf>) -> Self {
+        Self {
+            connection: Arc::clone(connection),
+            cache,
+            links: Mutex::default(),
+            liars: Mutex::default(),
+            attempts: Mutex::new((None, 0)),
+            calls: AtomicU64::new(0),
+            bytes: AtomicU64::new(0),
+        }
+    }
+
+    /// The folder of chunks for others; none where nothing is written.
+    pub(crate) fn cache_dir(&self) -> Option<PathBuf> {
+        self.cache.clone()
+    }
+
+    /// Where chunks are put for others; none where no peer runs for this user.
+    pub(crate) fn cache(&self) -> Option<Arc<ChunkCache>> {
+        ChunkCache::if_served(self.cache.clone()?).map(Arc::new)
+    }
+
+    /// What came from other machines so far.
+    pub(crate) fn traffic(&self) -> Traffic {
+        Traffic {
+            calls: self.calls.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Asks a machine for a chunk, if the calls before this one leave room within `patience`. What it gives is not checked yet.
+    async fn get(
+        &self,
+        (id, peer): &(PeerId, Peer),
+        ticket: &Bytes,
+        chunk: ChunkId,
+        patience: Duration,
+    ) -> Given {
+        let Ok(Ok(_call)) = timeout(patience, peer.calls.acquire()).await else {
+            return Given::Busy;
+        };
+        // It may have failed while others were waited for.
+        if !matches!(lock(&self.links).get(id), Some(Link::Open(_))) {
+            return Given::Failed;
+        }
+        let chunk_ids = vec![Bytes::copy_from_slice(chunk.as_bytes())];
+        let mut request = Request::new(pb::GetChunksRequest { ticket: ticket.clone(), chunk_ids });
+        let audience = ClusterId::from_bytes(*id.as_bytes());
+        let proof = MetadataValue::from_bytes(&self.connection.credentials.proof_for(audience));
+        request.metadata_mut().insert_bin(PROOF_HEADER, proof);
+        let mut client = ChunkServiceClient::new(peer.channel.clone())
+            .max_decoding_message_size(MESSAGE_BYTES_MAX);
+        let answer = timeout(CHUNK_TIMEOUT, contained(client.get_chunks(request))).await;
+        let fetched = match answer {
+            Ok(Ok(answer)) => answer.into_inner().fetched.pop(),
+            Ok(Err(error)) if error.code() == Code::ResourceExhausted => {
+                sleep(OVERLOAD_PAUSE).await;
+                return Given::Busy;
+            }
+            // A connection that has broken gives no reason.
+            Ok(Err(error)) if error.code() == Code::Unavailable && reason_of(&error).is_some() => {
+                return Given::Paused;
+            }
+            Ok(Err(error)) => {
+                if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) {
+                    self.avoid(*id);
+                }
+                let error = error.message();
+                tracing::debug!(peer = %id, error, "a peer does not give a chunk");
+                return Given::Failed;
+            }
+            Err(_) => {
+                self.avoid(*id);
+                return Given::Failed;
+            }
+        };
+        match fetched.map(|fetched| fetched.data).filter(|data| !data.is_empty()) {
+            None => Given::NotYet,
+            Some(data) => {
+                self.calls.fetch_add(1, Ordering::Relaxed);
+                let bytes = u64::try_from(data.len()).unwrap_or(u64::MAX);
+                self.bytes.fetch_add(bytes, Ordering::Relaxed);
+                Given::Bytes(data)
+            }
+        }
+    }
+
+    /// Leaves a machine alone for a while.
+    fn avoid(&self, id: PeerId) {
+        lock(&self.links).insert(id, Link::Failed(Instant::now()));
+    }
+
+    /// The machine with this certificate, if it can be reached.
+    async fn reach(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
+        match lock(&self.links).get(&id) {
+            Some(Link::Open(peer)) => return Some(peer.clone()),
+            Some(Link::Failed(at)) if at.elapsed() < AVOIDED_FOR => return None,
+            _ => {}
+        }
+        let is_here = self.connection.transport.peers().is_some_and(|peers| peers.is_on_loopback());
+        let addresses = source.addresses.iter().take(coffer_proto::ADDRESSES_PER_PEER);
+        let addresses = addresses.filter_map(|address| address.parse().ok());
+        let addresses: Vec<SocketAddr> =
+            addresses.filter(|it| is_of_a_peer(*it, is_here) && self.may_try()).collect();
+        let certificate = CertificateDer::from(source.certificate.to_vec());
+        let tls = Arc::new(client_config_without_certificate(&[certificate]).ok()?);
+        let connecting = addresses.into_iter().map(|address| {
+            let tls = Arc::clone(&tls);
+            Box::pin(async move {
+                let options = ChannelOptions {
+                    connect_timeout: CONNECT_TIMEOUT,
+                    request_timeout: Some(CHUNK_TIMEOUT),
+                    expected_process: None,
+                };
+                connect(&address.to_string(), PEER_SERVER_NAME, tls, &options).await
+            })
+        });
+        let connecting: Vec<_> = connecting.collect();
+        let reached = if connecting.is_empty() { None } else { select_ok(connecting).await.ok() };
+        let peer = reached
+            .map(|(channel, _)| Peer { channel, calls: Arc::new(Semaphore::new(CALLS_PER_PEER)) });
+        let link = peer.clone().map_or_else(|| Link::Failed(Instant::now()), Link::Open);
+        lock(&self.links).insert(id, link);
+        peer
+    }
+
+    /// Whether one more connection may be tried now.
+    fn may_try(&self) -> bool {
+        let mut attempts = lock(&self.attempts);
+        if attempts.0.is_none_or(|began| began.elapsed() > Duration::from_secs(60)) {
+            *attempts = (Some(Instant::now()), 0);
+        }
+        attempts.1 += 1;
+        attempts.1 <= ATTEMPTS_PER_MINUTE
+    }
+}
+
+/// Whether a machine may be at an address: whoever names one cannot send clients to other services, or out of their network.
+/// `is_here` says that the gateway is on this machine, where peers are then, too.
+fn is_of_a_peer(address: SocketAddr, is_here: bool) -> bool {
+    address.port() >= PORT_MIN
+        && own_network(address.ip())
+        && (is_here || !address.ip().is_loopback())
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn only_ports_of_peers_in_the_own_network_are_tried() {
+        for (address, elsewhere, here) in [
+            ("192.168.1.7:7427", true, true),
+            ("192.168.1.7:22", false, false),
+            ("127.0.0.1:7427", false, true),
+            ("203.0.113.7:7427", false, false),
+            ("169.254.169.254:7427", false, false),
+            ("[2001:db8::1]:7427", false, false),
+        ] {
+            let tried = [false, true].map(|here| is_of_a_peer(address.parse().unwrap(), here));
+            assert_eq!(tried, [elsewhere, here], "{address}");
+        }
+    }
+}

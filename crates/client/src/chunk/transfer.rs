@@ -1,0 +1,453 @@
+//! Sealed chunks on their way to and from storage: gathered into calls, paid for with tickets, and
+//! believed only with receipts (when written) or their own hash (when read).
+//!
+//! Bytes under way are bounded by two budgets. A permit is taken before a chunk's bytes exist and is
+//! given back when they are gone, whatever happens in between.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coffer_model::chunk::{SealedChunk, ShardKey};
+use coffer_model::descriptor::Descriptor;
+use coffer_model::id::{ChunkId, ClusterId, InodeId};
+use coffer_model::layout::REPLICAS_DURABLE;
+use coffer_model::receipt::Receipt;
+use coffer_model::time::LogTime;
+use coffer_proto::{
+    CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, RENEWALS_PER_CALL, TICKET_BYTES_MAX, v1 as pb,
+};
+use coffer_service::cache::BoundedCache;
+use coffer_service::grpc::retry::{Backoff, Jitter};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
+
+use crate::metadata::connection::Connection;
+use crate::metadata::verify::id_bytes;
+use crate::types::error::{ClientError, is_ticket_expired, is_ticket_refused};
+use crate::util::batch::{Batcher, Limits, Weight};
+use crate::util::rate_limit::RateLimit;
+
+/// Bytes of chunks on their way up, from being read to being stored.
+const UPLOAD_BYTES_MAX: usize = 16 << 20;
+/// Bytes of chunks on their way down, from being asked for to being written.
+const DOWNLOAD_BYTES_MAX: usize = 24 << 20;
+/// Calls with chunks to store under way.
+const CALLS_MAX: usize = 4;
+/// Calls for chunks under way; of small files each has its own.
+const GETS_MAX: usize = 16;
+/// With a call under way, the next one waits until it would carry this much.
+const EAGER_BYTES: usize = 1 << 20;
+/// Homes whose write tickets are remembered.
+const HOMES_MAX: usize = 64;
+/// How many bytes a ticket is asked for: enough for seconds of writing, little enough that what is
+/// reserved and not used does not hurt.
+const TICKET_BYTES: u64 = 256 << 20;
+/// A ticket is good for 60 s; one this old is not used any more.
+const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
+/// How often a call is made where its tickets are refused, each time with a fresh one.
+const TICKET_ATTEMPTS: u32 = 3;
+/// The same where a fresh ticket has expired already: the clock of the member that signed it is wrong, which the member
+/// finds out within seconds.
+const EXPIRED_BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(100), max: Duration::from_secs(1), attempts: 12 };
+
+/// That a chunk is durable on two nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stored {
+    /// Until when both nodes keep it, even if no commit names it.
+    pub(crate) keep_until: LogTime,
+    /// Whether its bytes were sent, or it was there already.
+    pub(crate) sent: bool,
+}
+
+/// What became of a chunk that was stored before.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Renewed {
+    /// It is durable.
+    Kept(Stored),
+    /// It is not there, or on too few nodes.
+    Gone,
+    /// Too few nodes answered to say so.
+    Unknown,
+}
+
+/// What came of asking for a chunk.
+pub(crate) enum Fetched {
+    Bytes(Bytes),
+    /// Every node that may have it says that it does not.
+    NotHere,
+    /// The read ticket was refused, which says nothing about the chunk.
+    Refused,
+}
+
+/// A sealed chunk on its way up. Its id was computed from its bytes when it was sealed.
+pub(crate) struct Sealed {
+    id: ChunkId,
+    bytes: Bytes,
+}
+
+impl Sealed {
+    /// Its id and bytes; the bytes are shared.
+    pub(crate) fn parts(&self) -> (ChunkId, Bytes) {
+        (self.id, self.bytes.clone())
+    }
+}
+
+impl From<SealedChunk<Vec<u8>>> for Sealed {
+    fn from(chunk: SealedChunk<Vec<u8>>) -> Self {
+        Self { id: chunk.id(), bytes: Bytes::from(chunk.into_bytes()) }
+    }
+}
+
+/// The way of chunks.
+pub(crate) struct Chunks {
+    puts: Batcher<Sealed, Stored>,
+    renewals: Batcher<(ChunkId, u32), Renewed>,
+    gets: Batcher<ChunkId, Fetched>,
+    upload: Arc<Semaphore>,
+    download: Arc<Semaphore>,
+    pub(crate) upload_limit: RateLimit,
+    /// Readers wait for it before they take a ticket, which would grow old meanwhile.
+    pub(crate) download_limit: RateLimit,
+}
+
+impl Chunks {
+    pub(crate) fn start(connection: &Arc<Connection>) -> Self {
+        let limits = Limits {
+            items_max: CHUNKS_PER_CALL,
+            bytes_max: CHUNK_BYTES_PER_CALL,
+            eager_bytes: EAGER_BYTES,
+            calls_max: CALLS_MAX,
+        };
+        let tickets = Arc::new(Tickets(BoundedCache::new(HOMES_MAX, None)));
+        let puts = {
+            let (connection, tickets) = (Arc::clone(connection), Arc::clone(&tickets));
+            Batcher::start(limits, move |home, chunks| {
+                let (connection, tickets) = (Arc::clone(&connection), Arc::clone(&tickets));
+                async move { put(&connection, &tickets.of(home), chunks).await }
+            })
+        };
+        let renewals = {
+            let connection = Arc::clone(connection);
+            let limits = Limits { items_max: RENEWALS_PER_CALL, bytes_max: usize::MAX, ..limits };
+            Batcher::start(limits, move |home, chunks| {
+                let (connection, tickets) = (Arc::clone(&connection), Arc::clone(&tickets));
+                async move { renew(&connection, &tickets.of(home), chunks).await }
+            })
+        };
+        let gets = {
+            let connection = Arc::clone(connection);
+            // Every file has a ticket of its own, so waiting for more of the same rarely pays.
+            let limits = Limits { eager_bytes: 0, calls_max: GETS_MAX, ..limits };
+            let has_bytes = |fetched: &Fetched| matches!(fetched, Fetched::Bytes(_));
+            Batcher::start_with(limits, has_bytes, move |ticket, chunks| {
+                let connection = Arc::clone(&connection);
+                async move { get(&connection, ticket, chunks).await }
+            })
+        };
+        let upload = Arc::new(Semaphore::new(UPLOAD_BYTES_MAX));
+        let download = Arc::new(Semaphore::new(DOWNLOAD_BYTES_MAX));
+        let (upload_limit, download_limit) = Default::default();
+        Self { puts, renewals, gets, upload, download, upload_limit, download_limit }
+    }
+
+    /// Room for `bytes` on their way up.
+    pub(crate) async fn reserve_upload(
+        &self,
+        bytes: u64,
+    ) -> Result<OwnedSemaphorePermit, ClientError> {
+        room(&self.upload, bytes, UPLOAD_BYTES_MAX).await
+    }
+
+    /// Room for `bytes` on their way down.
+    pub(crate) async fn reserve_download(
+        &self,
+        bytes: u64,
+    ) -> Result<OwnedSemaphorePermit, ClientError> {
+        room(&self.download, bytes, DOWNLOAD_BYTES_MAX).await
+    }
+
+    /// Stores a chunk of a file in `home`. With `ask_first` its bytes are sent only if it is not known to be there already.
+    pub(crate) async fn store(
+        &self,
+        home: InodeId,
+        chunk: Sealed,
+        ask_first: bool,
+    ) -> Result<Stored, ClientError> {
+        let bytes = chunk.bytes.len();
+        let length = u32::try_from(bytes).unwrap_or(u32::MAX);
+        if ask_first && let Renewed::Kept(stored) = self.renew(home, chunk.id, length).await? {
+            return Ok(stored);
+        }
+        self.upload_limit.wait(length).await;
+        self.puts.answer(Weight { group: id_bytes(home), bytes }, chunk).await
+    }
+
+    /// Asks for new receipts.
+    pub(crate) async fn renew(
+        &self,
+        home: InodeId,
+        chunk: ChunkId,
+        length: u32,
+    ) -> Result<Renewed, ClientError> {
+        self.renewals.answer(Weight { group: id_bytes(home), bytes: 0 }, (chunk, length)).await
+    }
+
+    /// Reads the sealed bytes of a chunk. They are not checked yet.
+    pub(crate) async fn fetch(
+        &self,
+        ticket: &Bytes,
+        chunk: ChunkId,
+        length: u32,
+    ) -> Result<Fetched, ClientError> {
+        let bytes = usize::try_from(length).unwrap_or(usize::MAX);
+        self.gets.answer(Weight { group: ticket.clone(), bytes }, chunk).await
+    }
+}
+
+async fn room(
+    budget: &Arc<Semaphore>,
+    bytes: u64,
+    bytes_max: usize,
+) -> Result<OwnedSemaphorePermit, ClientError> {
+    let permits = usize::try_from(bytes).unwrap_or(usize::MAX).clamp(1, bytes_max);
+    let permits = u32::try_from(permits).unwrap_or(u32::MAX);
+    Arc::clone(budget).acquire_many_owned(permits).await.map_err(|_| ClientError::Stopped)
+}
+
+/// The write tickets in use.
+struct Tickets(BoundedCache<Bytes, Arc<HomeTicket>>);
+
+impl Tickets {
+    fn of(&self, home: Bytes) -> Arc<HomeTicket> {
+        self.0.get(&home).unwrap_or_else(|| {
+            let ticket = Arc::new(HomeTicket { home: home.clone(), held: Mutex::default() });
+            self.0.insert(home, Arc::clone(&ticket));
+            ticket
+        })
+    }
+}
+
+/// The write ticket in use for one home.
+struct HomeTicket {
+    home: Bytes,
+    held: Mutex<Option<Ticket>>,
+}
+
+struct Ticket {
+    signed: Bytes,
+    bytes_left: u64,
+    issued: Instant,
+}
+
+impl HomeTicket {
+    /// A ticket good for `bytes` more.
+    async fn take(&self, connection: &Connection, bytes: u64) -> Result<Bytes, Status> {
+        let mut held = self.held.lock().await;
+        if let Some(ticket) = held.as_mut()
+            && ticket.bytes_left >= bytes
+            && ticket.issued.elapsed() < TICKET_AGE_MAX
+        {
+            ticket.bytes_left -= bytes;
+            return Ok(ticket.signed.clone());
+        }
+        let asked = TICKET_BYTES.max(bytes).min(TICKET_BYTES_MAX);
+        let request = pb::IssueWriteTicketRequest { inode: self.home.clone(), bytes: asked };
+        let issued = Instant::now();
+        let answer =
+            connection.transport.issue_write_ticket(&connection.credentials, request).await?;
+        connection.clock.note(answer.log_time_ms);
+        let signed = answer.ticket;
+        *held = Some(Ticket {
+            signed: signed.clone(),
+            bytes_left: asked.saturating_sub(bytes),
+            issued,
+        });
+        Ok(signed)
+    }
+
+    async fn forget(&self) {
+        *self.held.lock().await = None;
+    }
+}
+
+async fn put(
+    connection: &Arc<Connection>,
+    tickets: &HomeTicket,
+    chunks: Vec<Sealed>,
+) -> Result<Vec<Result<Stored, ClientError>>, ClientError> {
+    let asked: Vec<(ChunkId, u32)> = chunks
+        .iter()
+        .map(|chunk| (chunk.id, u32::try_from(chunk.bytes.len()).unwrap_or(u32::MAX)))
+        .collect();
+    let bytes = asked.iter().map(|(_, length)| u64::from(*length)).sum();
+    let ids: Vec<ChunkId> = asked.iter().map(|(id, _)| *id).collect();
+    let sealed: Vec<Bytes> = chunks.into_iter().map(|chunk| chunk.bytes).collect();
+    let answer = with_ticket(connection, tickets, bytes, |ticket| {
+        let request = pb::PutChunksRequest { ticket, chunks: sealed.clone(), layout_version: 0 };
+        connection.transport.put_chunks(&connection.credentials, &ids, request)
+    })
+    .await?;
+    let verified = verify_receipts(connection, asked, answer.stored, true).await?;
+    let has_receipts = |stored: Option<Stored>| {
+        stored.ok_or_else(|| ClientError::NotDurable { what: "no receipts".to_owned() })
+    };
+    Ok(verified.into_iter().map(|stored| stored.and_then(has_receipts)).collect())
+}
+
+async fn renew(
+    connection: &Arc<Connection>,
+    tickets: &HomeTicket,
+    asked: Vec<(ChunkId, u32)>,
+) -> Result<Vec<Result<Renewed, ClientError>>, ClientError> {
+    let chunk_ids: Vec<Bytes> = asked.iter().map(|(id, _)| chunk_bytes(id)).collect();
+    let answer = with_ticket(connection, tickets, 0, |ticket| {
+        let request = pb::RenewReceiptsRequest { ticket, chunk_ids: chunk_ids.clone() };
+        connection.transport.renew_receipts(&connection.credentials, request)
+    })
+    .await?;
+    let unknown: BTreeSet<usize> =
+        answer.unknown.iter().filter_map(|position| usize::try_from(*position).ok()).collect();
+    let verified = verify_receipts(connection, asked, answer.stored, false).await?;
+    let renewed = |(position, stored): (usize, Result<Option<Stored>, ClientError>)| {
+        Ok(match stored? {
+            Some(stored) => Renewed::Kept(stored),
+            None if unknown.contains(&position) => Renewed::Unknown,
+            None => Renewed::Gone,
+        })
+    };
+    Ok(verified.into_iter().enumerate().map(renewed).collect())
+}
+
+async fn get(
+    connection: &Connection,
+    ticket: Bytes,
+    asked: Vec<ChunkId>,
+) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
+    let request =
+        pb::GetChunksRequest { ticket, chunk_ids: asked.iter().map(chunk_bytes).collect() };
+    let answer = match connection.transport.get_chunks(&connection.credentials, request).await {
+        Ok(answer) => answer,
+        Err(status) if is_ticket_refused(&status) => {
+            return Ok(asked.iter().map(|_| Ok(Fetched::Refused)).collect());
+        }
+        Err(status) => return Err(ClientError::of_status(&status)),
+    };
+    if answer.fetched.len() != asked.len() {
+        return Err(ClientError::tampered("more or fewer chunks than were asked for"));
+    }
+    let fetched = |fetched: pb::Fetched| match fetched.data {
+        data if data.is_empty() => Fetched::NotHere,
+        data => Fetched::Bytes(data),
+    };
+    Ok(answer.fetched.into_iter().map(|it| Ok(fetched(it))).collect())
+}
+
+/// Makes a call that needs a write ticket, with a fresh one if the first is refused.
+async fn with_ticket<'a, R, F>(
+    connection: &Connection,
+    tickets: &HomeTicket,
+    bytes: u64,
+    call: impl Fn(Bytes) -> F,
+) -> Result<R, ClientError>
+where
+    F: Future<Output = Result<R, Status>> + 'a,
+{
+    let (mut refused, mut jitter) = (0, Jitter::random());
+    loop {
+        let called = async { call(tickets.take(connection, bytes).await?).await };
+        match called.await {
+            Ok(answer) => return Ok(answer),
+            Err(status) if is_ticket_refused(&status) => {
+                tickets.forget().await;
+                let pause = match is_ticket_expired(&status) {
+                    // The first one may just have been too old.
+                    true if refused == 0 => Some(Duration::ZERO),
+                    true => EXPIRED_BACKOFF.delay(refused, &mut jitter),
+                    false => (refused + 1 < TICKET_ATTEMPTS).then_some(Duration::ZERO),
+                };
+                let Some(pause) = pause else { return Err(ClientError::of_status(&status)) };
+                tokio::time::sleep(pause).await;
+                refused += 1;
+            }
+            Err(status) => return Err(ClientError::of_status(&status)),
+        }
+    }
+}
+
+/// Checks the receipts of an answer. One that does not hold may be by a storage node that came after the
+/// descriptor this session knows, so that is asked for before anybody is blamed.
+async fn verify_receipts(
+    connection: &Arc<Connection>,
+    asked: Vec<(ChunkId, u32)>,
+    stored: Vec<pb::Stored>,
+    sent: bool,
+) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
+    if stored.len() != asked.len() {
+        return Err(ClientError::tampered("more or fewer receipts than chunks"));
+    }
+    let answer: Arc<Vec<_>> = Arc::new(asked.into_iter().zip(stored).collect());
+    let known = connection.descriptor.get().number;
+    let verified = verify_receipts_once(connection, Arc::clone(&answer), sent).await?;
+    let is_doubtful =
+        |verified: &Result<_, ClientError>| matches!(verified, Err(ClientError::Tampered { .. }));
+    if verified.iter().any(is_doubtful) && connection.knows_later(known).await? {
+        return verify_receipts_once(connection, answer, sent).await;
+    }
+    Ok(verified)
+}
+
+/// Receipts are many signatures, so they are checked off the event loop.
+async fn verify_receipts_once(
+    connection: &Arc<Connection>,
+    answer: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
+    sent: bool,
+) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
+    let (descriptor, cluster) = (connection.descriptor.get(), connection.cluster);
+    let verified = tokio::task::spawn_blocking(move || {
+        let verify = |((id, length), stored): &((ChunkId, u32), pb::Stored)| {
+            if stored.receipts.is_empty() && !sent {
+                return Ok(None);
+            }
+            let keep_until = durable_until(&descriptor, &cluster, *id, *length, &stored.receipts)?;
+            Ok(Some(Stored { keep_until, sent }))
+        };
+        answer.iter().map(verify).collect()
+    });
+    verified.await.map_err(|_| ClientError::Stopped)
+}
+
+/// Until when two different storage nodes of this cluster promise to keep a chunk of this length. A
+/// receipt that does not hold is an attack, or a node that has lost its mind; too few are a failure.
+pub(crate) fn durable_until(
+    descriptor: &Descriptor,
+    cluster: &ClusterId,
+    chunk: ChunkId,
+    length: u32,
+    receipts: &[Bytes],
+) -> Result<LogTime, ClientError> {
+    let mut nodes = BTreeSet::new();
+    let mut keep_until: Option<LogTime> = None;
+    for bytes in receipts {
+        let receipt = Receipt::verify(bytes, cluster, |node| descriptor.node_key(node))
+            .map_err(|error| ClientError::tampered(format!("a receipt: {error}")))?;
+        if receipt.held.shard != ShardKey::replica(chunk) || receipt.held.length != length {
+            return Err(ClientError::tampered("a receipt for another chunk"));
+        }
+        nodes.insert(receipt.flush.node);
+        let until = receipt.held.keep_until;
+        keep_until = Some(keep_until.map_or(until, |earliest| earliest.min(until)));
+    }
+    match keep_until {
+        Some(until) if nodes.len() >= REPLICAS_DURABLE => Ok(until),
+        _ => Err(ClientError::NotDurable {
+            what: format!("{} of {REPLICAS_DURABLE} nodes have chunk {chunk}", nodes.len()),
+        }),
+    }
+}
+
+fn chunk_bytes(id: &ChunkId) -> Bytes {
+    Bytes::copy_from_slice(id.as_bytes())
+}

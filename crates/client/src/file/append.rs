@@ -1,0 +1,224 @@
+//! Writing into a file what a pipe or a local file gives, however long it is: sealed and stored as it comes, and one
+//! version in the end.
+//!
+//! What fits into [`HELD_BYTES_MAX`] is held, and so can be sealed anew where somebody else changes the file meanwhile. A
+//! longer local file is read again then. What a longer pipe gave is gone: that write is refused as a conflict.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coffer_crypto::random::write_id;
+use coffer_model::id::WriteId;
+use coffer_model::manifest::{CHANGES_MAX, Slot};
+use coffer_model::name::RemotePath;
+use coffer_model::op::{Base, Rejection};
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+
+use crate::account::now_ns;
+use crate::file::edit::{Made, Plan, too_many_slots};
+use crate::file::reader::Content;
+use crate::metadata::commit::SLOT_CHANGE_BYTES;
+use crate::types::error::ClientError;
+
+use crate::file::input::Source;
+use crate::file::lease::{Promise, due};
+use crate::file::upload::Seal;
+use crate::session::Session;
+use crate::types::options::WriteOptions;
+use crate::types::progress::{Report, Tally};
+
+/// So much of what comes is held in memory.
+const HELD_BYTES_MAX: usize = 16 << 20;
+/// Slots that are sealed and stored at a time.
+const SLOTS_IN_FLIGHT: usize = 8;
+
+/// Bytes that come front to back, the first of them read ahead.
+struct Incoming {
+    source: Source,
+    ahead: Bytes,
+    /// How many bytes of the source were read.
+    read: u64,
+    /// Where in the file the next byte goes.
+    at: u64,
+}
+
+impl Incoming {
+    async fn next(&mut self, count: usize) -> Result<Vec<u8>, ClientError> {
+        let mut bytes = self.ahead.split_to(count.min(self.ahead.len())).to_vec();
+        if bytes.len() < count {
+            let more = self.source.read_off(self.read, count - bytes.len()).await?;
+            self.read += more.len() as u64;
+            bytes.extend_from_slice(&more);
+        }
+        self.at += bytes.len() as u64;
+        Ok(bytes)
+    }
+}
+
+pub(crate) async fn write_from(
+    session: &Session,
+    reader: Box<dyn Read + Send>,
+    name: &Path,
+    path: &RemotePath,
+    offset: Option<u64>,
+    options: &WriteOptions,
+) -> Result<Report, ClientError> {
+    session.write_source(Source::stream(reader, name), path, offset, options).await
+}
+
+pub(crate) async fn write_from_file(
+    session: &Session,
+    local: &Path,
+    path: &RemotePath,
+    offset: Option<u64>,
+    options: &WriteOptions,
+) -> Result<Report, ClientError> {
+    let file = File::open(local).map_err(|error| ClientError::local("read", local, error))?;
+    let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+    if !found.is_file() {
+        return session.write_from(Box::new(file), local, path, offset, options).await;
+    }
+    session.write_source(Source::file(file, local)?, path, offset, options).await
+}
+
+impl Session {
+    async fn write_source(
+        &self,
+        source: Source,
+        path: &RemotePath,
+        offset: Option<u64>,
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        let mut ahead = Bytes::from(source.read_off(0, HELD_BYTES_MAX).await?);
+        if ahead.len() < HELD_BYTES_MAX {
+            return match offset {
+                Some(offset) => self.overwrite_range(path, offset, &ahead, options).await,
+                None => self.append(path, &ahead, options).await,
+            };
+        }
+        let (what, tally) = (path.to_string(), Tally::default());
+        let mut attempts = self.attempts(path.to_string());
+        // What was stored of a stream, with the version that it builds on. It cannot be encrypted again.
+        let mut stored: Option<(String, WriteId, Made)> = None;
+        loop {
+            let (found, content) = self.content_to_change(path).await?;
+            let current = content.number;
+            if options.if_version.is_some_and(|version| version != current) {
+                return Err(ClientError::Conflict { what });
+            }
+            let (read, at) = (ahead.len() as u64, offset.unwrap_or(content.length));
+            let ahead_now = std::mem::take(&mut ahead);
+            let incoming = Incoming { source: source.clone(), ahead: ahead_now, read, at };
+            let (write, made) = match stored.take() {
+                Some((etag, write, made)) if etag == found.etag() => (write, made),
+                Some(_) => return Err(ClientError::Conflict { what }),
+                None => {
+                    let write = write_id();
+                    (write, self.lay(&content, incoming, write, &tally).await?)
+                }
+            };
+            stored = (!source.is_repeatable()).then(|| (found.etag(), write, made.clone()));
+            let (length, mtime_ns) = (made.length, options.mtime_ns.unwrap_or_else(now_ns));
+            match self.commit(&found, &content, made, write, mtime_ns).await? {
+                Ok(()) => {
+                    self.save_marks_if_due().await?;
+                    let (version, transfer) = (current + 1, tally.transfer());
+                    return Ok(Report { version, length, etag: None, transfer });
+                }
+                Err(rejection @ Rejection::ReceiptsExpired) if stored.is_some() => {
+                    return Err(ClientError::rejected(rejection, &what));
+                }
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
+        }
+    }
+
+    /// Seals and stores what comes, slot by slot, as a version that follows on `content`.
+    async fn lay(
+        &self,
+        content: &Content,
+        incoming: Incoming,
+        write: WriteId,
+        tally: &Tally,
+    ) -> Result<Made, ClientError> {
+        let (class, old_length, offset) = (content.head.class, content.length, incoming.at);
+        let seal = Arc::new(Seal {
+            cluster: self.connection().cluster,
+            inode: content.inode,
+            key: Arc::clone(&content.key),
+            write,
+            class,
+            vault: Arc::clone(&content.vault),
+        });
+        let (mut changes, mut promise) = (Vec::new(), Promise::of(content.vault.inode()));
+        // The last slot of the old content is a full one once there is something behind it.
+        let edge = old_length / class.bytes();
+        if edge < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
+            let plan = Plan { old_length, length: offset, offset, bytes: &[] };
+            let (slot, entry, until) = self.edit_slot(content, &plan, &seal, edge, tally).await?;
+            changes.push((slot, entry));
+            promise.add(self.connection().clock.now(), until);
+        }
+        let parts = stream::try_unfold(incoming, move |mut incoming| async move {
+            let (at, slot) = (incoming.at, incoming.at / class.bytes());
+            let room = usize::try_from((slot + 1) * class.bytes() - at).unwrap_or(usize::MAX);
+            let bytes = incoming.next(room).await?;
+            Ok::<_, ClientError>((!bytes.is_empty()).then_some(((slot, at, bytes), incoming)))
+        });
+        let mut stored = parts
+            .map_ok(|(slot, offset, bytes)| {
+                let seal = Arc::clone(&seal);
+                async move {
+                    let end = offset + bytes.len() as u64;
+                    let length = end.max(old_length);
+                    let plan = Plan { old_length, length, offset, bytes: &bytes };
+                    let stored = self.edit_slot(content, &plan, &seal, slot, tally).await?;
+                    Ok::<_, ClientError>((stored, end))
+                }
+            })
+            .try_buffered(SLOTS_IN_FLIGHT)
+            .boxed();
+        let mut length = old_length;
+        loop {
+            let due_in = promise.due_in(self.connection().clock.now());
+            let next = tokio::select! {
+                next = stored.try_next() => next?,
+                () = due(due_in) => {
+                    self.renew_if_due(&mut promise, &changes, 0).await?;
+                    continue;
+                }
+            };
+            let Some(((slot, entry, until), end)) = next else { break };
+            if changes.len() == CHANGES_MAX {
+                return Err(too_many_slots(class));
+            }
+            changes.push((slot, entry));
+            promise.add(self.connection().clock.now(), until);
+            length = length.max(end);
+        }
+        drop(stored);
+        self.renew_if_due(&mut promise, &changes, 0).await?;
+        tally.slot_changes((changes.len() * SLOT_CHANGE_BYTES) as u64);
+        let slots: BTreeSet<u64> = changes.iter().map(|(slot, _): &(u64, Slot)| *slot).collect();
+        let plan = Plan { old_length, length, offset, bytes: &[] };
+        let mut manifest = self.manifest_for(content, &plan, &slots).await?;
+        manifest.change(length.div_ceil(class.bytes()), &changes)?;
+        Ok(Made {
+            length,
+            inline: None,
+            base: match content.inline {
+                Some(_) => Base::Empty,
+                None => Base::Version(content.head.version),
+            },
+            slots: manifest.slots,
+            root: manifest.root,
+            changes,
+            receipts_until: promise.until(),
+            restored: 0,
+        })
+    }
+}

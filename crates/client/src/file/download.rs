@@ -1,0 +1,267 @@
+//! Getting one file: stat, read, and write it whole beside its place before it takes the name.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use coffer_crypto::content::Attrs;
+use coffer_crypto::plaintext::Plaintext;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+use futures_util::stream::{StreamExt, TryStreamExt};
+
+use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
+use crate::file::upload::{blocking, plain_attrs};
+use crate::local::dir::{LocalDir, Unfinished};
+use crate::metadata::inode::{Found, open_attributes};
+use crate::namespace::resolve::all_of_a_small_file;
+use crate::peer::published::count_fetched;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::options::GetOptions;
+use crate::types::progress::Progress;
+
+/// Permission bits of a local file where the remote one has no attributes to say them.
+const FILE_MODE: u32 = 0o600;
+
+pub(crate) async fn open(
+    session: &Session,
+    path: &RemotePath,
+    version: Option<u64>,
+) -> Result<FileReader, ClientError> {
+    let (_, mut content) = session.content(path, version).await?;
+    let (length, file) = (content.length, (content.inode, content.head.version));
+    content.sources = session.sources().of_file(file, length, false).await;
+    Ok(FileReader::new(session, content, 0, length).with_download_of(Some(path)))
+}
+
+pub(crate) async fn open_range(
+    session: &Session,
+    path: &RemotePath,
+    version: Option<u64>,
+    from: u64,
+    to: u64,
+) -> Result<FileReader, ClientError> {
+    let (_, content) = session.content(path, version).await?;
+    Ok(FileReader::new(session, content, from, to).with_download_of(Some(path)))
+}
+
+pub(crate) async fn read_range(
+    session: &Session,
+    path: &RemotePath,
+    version: Option<u64>,
+    offset: u64,
+    count: u64,
+) -> Result<Vec<u8>, ClientError> {
+    let (_, content) = session.content(path, version).await?;
+    let mut reader = FileReader::new(session, content, offset, offset.saturating_add(count));
+    let mut bytes = Vec::new();
+    while let Some(piece) = reader.next().await? {
+        bytes.extend_from_slice(&piece);
+    }
+    Ok(bytes)
+}
+
+pub(crate) async fn get_file(
+    session: &Session,
+    path: &RemotePath,
+    local: &Path,
+    options: &GetOptions,
+    progress: &dyn Progress,
+) -> Result<u64, ClientError> {
+    let (found, content) = match session.content(path, options.version).await {
+        Err(refusal @ ClientError::NotAFile { .. }) => {
+            let link = session.stat(path).await?;
+            let target = OsString::from_vec(link.target.ok_or(refusal)?.to_vec());
+            let (dir, name) = LocalDir::of_file(local)?;
+            let overwrite = options.overwrite;
+            let time = link.mtime_ns;
+            blocking(move || dir.symlink(name.as_os_str(), &target, time, overwrite)).await?;
+            progress.done(&path.to_string());
+            return Ok(0);
+        }
+        content => content?,
+    };
+    let (dir, name) = LocalDir::of_file(local)?;
+    progress.found(1, content.length);
+    let dir = Arc::new(dir);
+    let looked_through = Arc::clone(&dir);
+    blocking(move || {
+        looked_through.forget_unfinished();
+        Ok(())
+    })
+    .await?;
+    if !options.overwrite && dir.exists(&name)? {
+        return Err(ClientError::Exists { what: local.display().to_string() });
+    }
+    let length = session.fetch_to(&found, content, &dir, &name, options.overwrite, progress).await;
+    let length = length.map_err(|error| error.about(local))?;
+    progress.done(&path.to_string());
+    count_fetched(session, path).await?;
+    session.save_marks_if_due().await?;
+    Ok(length)
+}
+
+impl Session {
+    /// The current version of a file that is about to be changed.
+    pub(crate) async fn content_to_change(
+        &self,
+        path: &RemotePath,
+    ) -> Result<(Found, Content), ClientError> {
+        let found = self.locate_to_change(path, all_of_a_small_file()).await?.live(path)?;
+        let what = path.to_string();
+        is_a_file(&found, &what)?;
+        let content = Content::current(self, &found, &what)?;
+        Ok((found, content))
+    }
+
+    /// Writes a version into a directory under `name`.
+    pub(crate) async fn fetch_to(
+        &self,
+        found: &Found,
+        mut content: Content,
+        dir: &Arc<LocalDir>,
+        name: &Path,
+        overwrite: bool,
+        progress: &dyn Progress,
+    ) -> Result<u64, ClientError> {
+        let (length, mtime_ns) = (content.length, content.mtime_ns);
+        let attrs = match &found.attrs {
+            Some(attrs) => {
+                let key = found.secret.keys()?;
+                open_attributes(&self.connection().cluster, found.inode(), key, attrs)?
+            }
+            None => plain_attrs(FILE_MODE, mtime_ns),
+        };
+        let attrs = Attrs { mtime_ns, ..attrs };
+        let dir = Arc::clone(dir);
+        let mark = mark(&content, name);
+        let file = Arc::new(blocking(move || Unfinished::resume(dir, mark)).await?);
+        match &content.inline {
+            Some(inline) => {
+                let (file, inline) = (Arc::clone(&file), inline.to_vec());
+                blocking(move || file.write_at(0, &inline)).await?;
+                progress.bytes(length);
+            }
+            None => {
+                let version = (content.inode, content.head.version);
+                content.sources = self.sources().of_file(version, length, true).await;
+                let content = Arc::new(content);
+                let slots = content.head.slots;
+                let class = content.head.class.bytes();
+                let (of, to) = (&content, &file);
+                let jobs = match &content.sources {
+                    Some(sources) => {
+                        self.jobs_together(Arc::clone(&content), Arc::clone(sources)).boxed()
+                    }
+                    None => self.jobs(Arc::clone(&content), 0, slots).boxed(),
+                };
+                let fetched = jobs
+                    .map_ok(|job| async move {
+                        let file = Arc::clone(to);
+                        let bytes = (length - job.slot * class).min(class);
+                        if to.is_begun() {
+                            let (offset, count) = (job.slot * class, usize::try_from(bytes));
+                            let there = Arc::clone(to);
+                            let read = move || there.read_at(offset, count.ok()?);
+                            if self.is_slot(of, &job, read).await? {
+                                progress.bytes(bytes);
+                                return Ok(());
+                            }
+                        }
+                        let write = move |slot, plaintext: Plaintext| {
+                            file.write_at(slot * class, &plaintext)
+                        };
+                        let written = self.open_slot(Arc::clone(of), job, write).await?;
+                        drop(written);
+                        progress.bytes(bytes);
+                        Ok(())
+                    })
+                    .try_buffer_unordered(SLOTS_AHEAD)
+                    .try_collect::<()>()
+                    .await;
+                if let Err(error) = fetched {
+                    if matches!(error, ClientError::Unavailable { .. }) {
+                        file.keep();
+                    }
+                    return Err(error);
+                }
+                if let Some(sources) = content.sources.clone() {
+                    blocking(move || {
+                        sources.finish();
+                        Ok(())
+                    })
+                    .await?;
+                }
+            }
+        }
+        let name = name.to_owned();
+        blocking(move || file.finish(&name, length, &attrs, overwrite)).await?;
+        Ok(length)
+    }
+
+    /// A file and one of its versions, or one that the path has held before.
+    pub(crate) async fn content(
+        &self,
+        path: &RemotePath,
+        version: Option<u64>,
+    ) -> Result<(Found, Content), ClientError> {
+        let what = path.to_string();
+        let located = self.locate(path, all_of_a_small_file()).await;
+        let found = located.and_then(|located| located.live(path));
+        let (found, version) = match (found, version) {
+            (Ok(found), None) => {
+                is_a_file(&found, &what)?;
+                let content = Content::current(self, &found, &what)?;
+                return Ok((found, content));
+            }
+            (Err(error), None) => return Err(error),
+            (Ok(found), Some(version)) => (Some(found), version),
+            (Err(ClientError::NotFound { .. }), Some(version)) => (None, version),
+            (Err(error), Some(_)) => return Err(error),
+        };
+        let current = found.filter(|found| found.kind() == Kind::File);
+        if let Some(found) = current.as_ref().filter(|found| found.version() == version) {
+            let content = Content::current(self, found, &what)?;
+            return Ok((found.clone(), content));
+        }
+        let (found, own) = match current.filter(|found| version > found.versions_before) {
+            Some(found) => {
+                let own = version - found.versions_before;
+                (found, own)
+            }
+            None => {
+                let (stretch, own) = self.version_at(path, version).await?;
+                (stretch.found, own)
+            }
+        };
+        is_a_file(&found, &what)?;
+        let content = self.version_of(&found, own, &what).await.map_err(|error| match error {
+            // By the number that was asked for, and not by the file's own.
+            ClientError::NotFound { .. } => {
+                ClientError::not_found(format!("version {version} of {path}"))
+            }
+            error => error,
+        });
+        Ok((found, content?))
+    }
+}
+
+/// Names one version of a file under one local name, so that a later attempt finds what an earlier one has left.
+fn mark(content: &Content, name: &Path) -> [u8; 8] {
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(content.inode.as_bytes());
+    hasher.update(&content.head.version.to_le_bytes());
+    hasher.update(name.as_os_str().as_encoded_bytes());
+    hasher.finalize().as_bytes()[..8].try_into().expect("a hash has 32 bytes")
+}
+
+fn is_a_file(found: &Found, path: &str) -> Result<(), ClientError> {
+    let what = path.to_owned();
+    match found.kind() {
+        Kind::File => Ok(()),
+        Kind::Directory => Err(ClientError::IsADirectory { what }),
+        _ => Err(ClientError::NotAFile { what }),
+    }
+}

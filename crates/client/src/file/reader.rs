@@ -1,0 +1,582 @@
+//! Reading the content of a version: which chunks stand behind which slots, as the signed root says;
+//! each chunk checked whole by its id, then opened; a bounded number of bytes ahead of the reader.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coffer_crypto::chunk::{ChunkContext, open_chunk, seal_chunk};
+use coffer_crypto::plaintext::Plaintext;
+use coffer_model::chunk::SealedChunk;
+use coffer_model::id::InodeId;
+use coffer_model::manifest::{self, SlotChunk};
+use coffer_model::name::RemotePath;
+use coffer_model::object::{HeadLeaf, Kind};
+use coffer_proto::SLOTS_PER_QUERY;
+use futures_util::stream::{self, BoxStream, StreamExt, TryStreamExt};
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
+
+use crate::chunk::manifest::{bad_page, by_hash};
+use crate::chunk::peers::{FileSources, PeerId};
+use crate::chunk::transfer::Fetched;
+use crate::file::upload::class_bytes;
+use crate::metadata::inode::{FileKeys, Found, open_version_info};
+use crate::metadata::verify::{Checked, Vault};
+use crate::namespace::resolve::SMALL_FILE_SLOTS;
+use crate::peer::published::count_fetched;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Slots of one file under way at a time; their bytes are bounded by the session's budget.
+pub(crate) const SLOTS_AHEAD: usize = 64;
+/// A ticket is good for 60 s; one this old is not used any more.
+const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
+/// How often a chunk that is not to be had is asked for, each time with a fresh ticket.
+const FETCH_ATTEMPTS: u32 = 4;
+/// The same where fresh tickets are refused: a member whose clock is wrong finds that out within seconds.
+const REFUSED_ATTEMPTS: u32 = 6;
+/// How long to wait before that: a node that comes back, or a copy that is being made, takes a while.
+const FETCH_PAUSE: Duration = Duration::from_millis(500);
+
+/// One version of a file, opened.
+pub(crate) struct Content {
+    pub(crate) inode: InodeId,
+    /// Its number at the path it was found under.
+    pub(crate) number: u64,
+    pub(crate) vault: Arc<Vault>,
+    pub(crate) key: Arc<FileKeys>,
+    pub(crate) head: HeadLeaf,
+    pub(crate) length: u64,
+    pub(crate) mtime_ns: i64,
+    pub(crate) inline: Option<Plaintext>,
+    /// The first slots, where they came along with the name.
+    first: Option<Arc<Range>>,
+    /// Other machines that may have it.
+    pub(crate) sources: Option<Arc<FileSources>>,
+}
+
+/// The chunks of some slots, with the ticket to read them.
+pub(crate) struct Range {
+    from: u64,
+    to: u64,
+    slots: Vec<(u64, SlotChunk)>,
+    ticket: Mutex<(Bytes, Instant)>,
+}
+
+/// Slots that are still to be fetched, of one range at a time.
+struct Queue {
+    range: Option<Arc<Range>>,
+    /// The first slot of the next range.
+    next: u64,
+    slots: VecDeque<(u64, Option<SlotChunk>)>,
+    /// As of which change of who takes part they are in order.
+    changes: u64,
+}
+
+/// A slot that is to be read, with room for its bytes.
+pub(crate) struct Job {
+    pub(crate) slot: u64,
+    chunk: Option<SlotChunk>,
+    range: Arc<Range>,
+    room: Option<OwnedSemaphorePermit>,
+}
+
+/// A slot that was read; none for a hole.
+pub(crate) struct Opened {
+    pub(crate) slot: u64,
+    pub(crate) plaintext: Option<Plaintext>,
+    /// Given back when the plaintext is done with.
+    _room: Option<OwnedSemaphorePermit>,
+}
+
+impl Content {
+    /// Opens a verified version of a found file.
+    pub(crate) fn open(
+        session: &Session,
+        found: &Found,
+        head: &Checked<HeadLeaf>,
+        path: &str,
+    ) -> Result<Self, ClientError> {
+        let key =
+            found.file_keys().ok_or_else(|| ClientError::IsADirectory { what: path.to_owned() })?;
+        let inode = found.inode();
+        let info = open_version_info(&session.connection().cluster, inode, key, head)?;
+        Ok(Self {
+            inode,
+            number: found.versions_before + head.leaf.version,
+            vault: Arc::clone(&found.vault),
+            key: Arc::clone(key),
+            head: head.leaf.clone(),
+            length: info.length,
+            mtime_ns: info.mtime_ns,
+            inline: info.inline,
+            first: None,
+            sources: None,
+        })
+    }
+
+    /// The current version of a found file, with the slots that came along.
+    pub(crate) fn current(
+        session: &Session,
+        found: &Found,
+        path: &str,
+    ) -> Result<Self, ClientError> {
+        // Of what is not shared with the user nothing else came along.
+        found.secret.keys()?;
+        let head = found.head.as_ref();
+        let head = head.ok_or_else(|| match found.kind() {
+            Kind::Directory => ClientError::IsADirectory { what: path.to_owned() },
+            _ => ClientError::tampered("a file without a version"),
+        })?;
+        let mut content = Self::open(session, found, head, path)?;
+        if !found.ticket.is_empty() {
+            let to = SMALL_FILE_SLOTS.min(content.head.slots);
+            content.first =
+                Some(Range::read(&content.head, 0, to, &found.pages, found.ticket.clone())?);
+        }
+        Ok(content)
+    }
+
+    /// The same version for a reader of its slots.
+    pub(crate) fn without_inline(&self) -> Self {
+        Self {
+            inode: self.inode,
+            number: self.number,
+            vault: Arc::clone(&self.vault),
+            key: Arc::clone(&self.key),
+            head: self.head.clone(),
+            length: self.length,
+            mtime_ns: self.mtime_ns,
+            inline: None,
+            first: self.first.clone(),
+            sources: self.sources.clone(),
+        }
+    }
+
+    /// How many bytes of a slot belong to the content.
+    fn slot_bytes(&self, slot: u64) -> u64 {
+        let class = self.head.class.bytes();
+        self.length.saturating_sub(slot * class).min(class)
+    }
+}
+
+impl Range {
+    /// Reads slots out of manifest pages, each of which must be the one its parent names.
+    fn read(
+        head: &HeadLeaf,
+        from: u64,
+        to: u64,
+        pages: &[Bytes],
+        ticket: Bytes,
+    ) -> Result<Arc<Self>, ClientError> {
+        let slots = manifest::read(&by_hash(pages), head.root, head.slots, from, to);
+        let slots = slots.map_err(bad_page)?;
+        Ok(Arc::new(Self { from, to, slots, ticket: Mutex::new((ticket, Instant::now())) }))
+    }
+
+    fn chunk(&self, slot: u64) -> Option<SlotChunk> {
+        let at = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
+        self.slots.get(at).map(|(_, chunk)| *chunk)
+    }
+}
+
+impl Session {
+    /// A version of a file by its number.
+    pub(crate) async fn version_of(
+        &self,
+        found: &Found,
+        version: u64,
+        path: &str,
+    ) -> Result<Content, ClientError> {
+        let key = found.file_keys();
+        if key.is_none() {
+            return Err(ClientError::IsADirectory { what: path.to_owned() });
+        }
+        let head = self.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
+        let (head, answer) = head
+            .filter(|_| version > 0)
+            .ok_or_else(|| ClientError::not_found(format!("version {version} of {path}")))?;
+        let mut content = Content::open(self, found, &head, path)?;
+        let to = SMALL_FILE_SLOTS.min(content.head.slots);
+        content.first = Some(Range::read(&content.head, 0, to, &answer.pages, answer.ticket)?);
+        Ok(content)
+    }
+
+    async fn range(&self, content: &Content, from: u64) -> Result<Arc<Range>, ClientError> {
+        if let Some(first) = content.first.as_ref()
+            && (first.from..first.to).contains(&from)
+        {
+            return Ok(Arc::clone(first));
+        }
+        // Ranges begin at a page, so that a ticket never names more chunks than it may.
+        let from = from - from % SMALL_FILE_SLOTS;
+        let to = (from + SLOTS_PER_QUERY).min(content.head.slots);
+        let answer = self.pages(content, from, to).await?;
+        Range::read(&content.head, from, to, &answer.pages, answer.ticket)
+    }
+
+    /// The chunks from a slot on, as many as one question gives, and the slot after them.
+    pub(crate) async fn chunks_of(
+        &self,
+        content: &Content,
+        from: u64,
+    ) -> Result<(Vec<(u64, SlotChunk)>, u64), ClientError> {
+        let range = self.range(content, from).await?;
+        let slots = range.slots.iter().filter(|(slot, _)| *slot >= from).copied().collect();
+        Ok((slots, range.to))
+    }
+
+    /// A ticket for the chunks that [`Self::chunks_of`] gives for the same slot.
+    pub(crate) async fn ticket_for(
+        &self,
+        content: &Content,
+        from: u64,
+    ) -> Result<Bytes, ClientError> {
+        let range = self.range(content, from).await?;
+        self.ticket(content, &range, false).await
+    }
+
+    /// The slots `from..to` in order, each with room for its bytes.
+    pub(crate) fn jobs(
+        &self,
+        content: Arc<Content>,
+        from: u64,
+        to: u64,
+    ) -> impl futures_util::Stream<Item = Result<Job, ClientError>> + Send + use<> {
+        let session = self.clone();
+        let start = (session, content, from, None::<Arc<Range>>);
+        stream::try_unfold(start, move |(session, content, slot, range)| async move {
+            if slot >= to {
+                return Ok(None);
+            }
+            let range = match range.filter(|range| slot < range.to) {
+                Some(range) => range,
+                None => session.range(&content, slot).await?,
+            };
+            let chunk = range.chunk(slot);
+            let room = match &chunk {
+                // The plaintext is held beside the sealed bytes for a moment.
+                Some(chunk) => {
+                    Some(session.chunks().reserve_download(u64::from(chunk.length)).await?)
+                }
+                None => None,
+            };
+            let job = Job { slot, chunk, range: Arc::clone(&range), room };
+            Ok(Some((job, (session, content, slot + 1, Some(range)))))
+        })
+    }
+
+    /// All slots, those first that other machines wait for.
+    pub(crate) fn jobs_together(
+        &self,
+        content: Arc<Content>,
+        sources: Arc<FileSources>,
+    ) -> impl futures_util::Stream<Item = Result<Job, ClientError>> + Send + use<> {
+        let queue = Queue { range: None, next: 0, slots: VecDeque::new(), changes: 0 };
+        let start = (self.clone(), content, sources, queue);
+        stream::try_unfold(start, |(session, content, sources, mut queue)| async move {
+            if queue.slots.is_empty() {
+                if queue.next >= content.head.slots {
+                    return Ok(None);
+                }
+                let range = session.range(&content, queue.next).await?;
+                queue.slots =
+                    (queue.next..range.to).map(|slot| (slot, range.chunk(slot))).collect();
+                (queue.next, queue.changes) = (range.to, u64::MAX);
+                queue.range = Some(range);
+            }
+            let changes = sources.changes();
+            if queue.changes != changes {
+                let chunk = |(_, chunk): &(u64, Option<SlotChunk>)| chunk.map(|it| it.chunk);
+                queue.slots = sources.order(std::mem::take(&mut queue.slots), chunk);
+                queue.changes = changes;
+            }
+            let next = queue.slots.pop_front().zip(queue.range.clone());
+            let ((slot, chunk), range) = next.ok_or(ClientError::Stopped)?;
+            let room = match &chunk {
+                Some(chunk) => {
+                    Some(session.chunks().reserve_download(u64::from(chunk.length)).await?)
+                }
+                None => None,
+            };
+            Ok(Some((Job { slot, chunk, range, room }, (session, content, sources, queue))))
+        })
+    }
+
+    /// Fetches, checks and opens one slot, and does `with` it on the same core.
+    pub(crate) async fn open_slot<T: Send + 'static>(
+        &self,
+        content: Arc<Content>,
+        job: Job,
+        with: impl FnOnce(u64, Plaintext) -> Result<T, ClientError> + Send + 'static,
+    ) -> Result<Option<(T, Option<OwnedSemaphorePermit>)>, ClientError> {
+        let Some(chunk) = job.chunk else { return Ok(None) };
+        let (cluster, slot) = (self.connection().cluster, job.slot);
+        let of = Arc::clone(&content);
+        let open = move |sealed: SealedChunk<Bytes>| {
+            if u32::try_from(sealed.bytes().len()) != Ok(chunk.length) {
+                return Err(ClientError::tampered("a chunk of another length"));
+            }
+            let context = ChunkContext { cluster, inode: of.inode, write: chunk.write, slot };
+            let mut plaintext = open_chunk(of.key.of(chunk.generation)?, &context, &sealed)?;
+            drop(sealed);
+            fit(&of, slot, &mut plaintext)?;
+            with(slot, plaintext)
+        };
+        let keeping = content.sources.clone();
+        let check = move |bytes: Bytes| {
+            let checked = SealedChunk::check(chunk.chunk, bytes);
+            if let (Ok(sealed), Some(sources)) = (&checked, &keeping) {
+                sources.keep(chunk.chunk, sealed.bytes());
+            }
+            checked
+        };
+        self.chunks().download_limit.wait(chunk.length).await;
+        let (peer, bytes) = match self.fetch_near(&content, &job, &chunk).await? {
+            Some((peer, bytes)) => (peer, bytes),
+            None => (None, self.fetch(&content, &job, &chunk).await?),
+        };
+        let opened = self.compute(move || match check(bytes) {
+            Ok(sealed) => Ok(open(sealed)),
+            Err(_) => Err((open, check)),
+        });
+        let opened = match opened.await? {
+            Ok(opened) => opened?,
+            // One holder gave something else. Another may have it.
+            Err((open, check)) => {
+                match (peer, &content.sources) {
+                    (Some(peer), Some(sources)) => sources.lied(peer),
+                    _ => self.connection().transport.doubt(),
+                }
+                let bytes = self.fetch(&content, &job, &chunk).await?;
+                let opened = self.compute(move || {
+                    open(check(bytes).map_err(|error| ClientError::tampered(error.to_string()))?)
+                });
+                opened.await??
+            }
+        };
+        Ok(Some((opened, job.room)))
+    }
+
+    /// Whether bytes that are there are those of a slot: sealed once more, they give its chunk.
+    pub(crate) async fn is_slot(
+        &self,
+        content: &Arc<Content>,
+        job: &Job,
+        read: impl FnOnce() -> Option<Vec<u8>> + Send + 'static,
+    ) -> Result<bool, ClientError> {
+        let Some(chunk) = job.chunk else { return Ok(false) };
+        let (cluster, slot, of) = (self.connection().cluster, job.slot, Arc::clone(content));
+        let is_same = move || {
+            let Some(bytes) = read() else { return Ok(false) };
+            let context = ChunkContext { cluster, inode: of.inode, write: chunk.write, slot };
+            let sealed = seal_chunk(of.key.of(chunk.generation)?, &context, &bytes)?;
+            Ok(sealed.id() == chunk.chunk)
+        };
+        self.compute(is_same).await?
+    }
+
+    /// The chunk from this machine or another one, if one has it.
+    async fn fetch_near(
+        &self,
+        content: &Content,
+        job: &Job,
+        chunk: &SlotChunk,
+    ) -> Result<Option<(Option<PeerId>, Bytes)>, ClientError> {
+        let Some(sources) = &content.sources else { return Ok(None) };
+        let ticket = self.ticket(content, &job.range, false).await?;
+        Ok(sources.fetch(&ticket, chunk.chunk).await)
+    }
+
+    async fn fetch(
+        &self,
+        content: &Content,
+        job: &Job,
+        chunk: &SlotChunk,
+    ) -> Result<Bytes, ClientError> {
+        let mut attempt = 1;
+        loop {
+            let ticket = self.ticket(content, &job.range, attempt > 1).await?;
+            let fetched = self.chunks().fetch(&ticket, chunk.chunk, chunk.length).await?;
+            let (failure, attempts_max) = match fetched {
+                Fetched::Bytes(bytes) => return Ok(bytes),
+                Fetched::NotHere => {
+                    if let Some(sources) = &content.sources
+                        && let Some(bytes) = sources.fetch_lost(&ticket, chunk.chunk).await
+                    {
+                        return Ok(bytes);
+                    }
+                    let what = format!("chunk {}", chunk.chunk);
+                    (ClientError::DataMissing { what }, FETCH_ATTEMPTS)
+                }
+                Fetched::Refused => {
+                    let detail = "the storage nodes refuse the read ticket".to_owned();
+                    (ClientError::Unavailable { detail }, REFUSED_ATTEMPTS)
+                }
+            };
+            if attempt >= attempts_max {
+                return Err(failure);
+            }
+            tokio::time::sleep(FETCH_PAUSE * attempt).await;
+            attempt += 1;
+        }
+    }
+
+    /// The ticket of a range, asked for anew when it is old or was refused.
+    async fn ticket(
+        &self,
+        content: &Content,
+        range: &Range,
+        refused: bool,
+    ) -> Result<Bytes, ClientError> {
+        let mut held = range.ticket.lock().await;
+        let (ticket, issued) = &*held;
+        let age = issued.elapsed();
+        if age < TICKET_AGE_MAX && !(refused && age > FETCH_PAUSE) {
+            return Ok(ticket.clone());
+        }
+        let asked = Instant::now();
+        let answer = self.pages(content, range.from, range.to).await?;
+        *held = (answer.ticket.clone(), asked);
+        Ok(answer.ticket)
+    }
+}
+
+/// Checks the length of an opened slot and drops its padding. A slot inside the file is full; only the
+/// last one may be padded.
+fn fit(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), ClientError> {
+    let belongs = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
+    let last = slot + 1 == content.head.slots;
+    let fits = if last {
+        plaintext.len() >= belongs && plaintext.len() <= class_bytes(content.head.class)
+    } else {
+        plaintext.len() == belongs
+    };
+    if !fits {
+        return Err(ClientError::tampered("a chunk of another length than its slot"));
+    }
+    plaintext.truncate(belongs);
+    Ok(())
+}
+
+/// Reads a version front to back, a bounded number of bytes ahead.
+pub struct FileReader {
+    session: Session,
+    content: Arc<Content>,
+    from: u64,
+    to: u64,
+    at: u64,
+    /// How much is read ahead at most, but for one slot.
+    ahead_bytes: u64,
+    /// What was read ahead, from `at` on.
+    opened: Option<BoxStream<'static, Result<Opened, ClientError>>>,
+    /// The path whose download is counted when the end of the file is reached.
+    download_of: Option<RemotePath>,
+}
+
+impl FileReader {
+    /// Reads the bytes `from..to` of a version.
+    pub(crate) fn new(session: &Session, content: Content, from: u64, to: u64) -> Self {
+        let content = Arc::new(content);
+        let to = to.min(content.length);
+        let from = from.min(to);
+        let (session, ahead_bytes) = (session.clone(), u64::MAX);
+        Self { session, content, from, to, at: from, ahead_bytes, opened: None, download_of: None }
+    }
+
+    /// Sets the path that counts as downloaded, if it is published, once the end of the file was read.
+    #[must_use]
+    pub fn with_download_of(self, path: Option<&RemotePath>) -> Self {
+        Self { download_of: path.filter(|_| self.to == self.content.length).cloned(), ..self }
+    }
+
+    /// Reads no more ahead than so many bytes, or one slot. What is read ahead takes room from others of the session,
+    /// as long as the reader does not come for it.
+    #[must_use]
+    pub fn with_read_ahead(self, bytes: u64) -> Self {
+        Self { ahead_bytes: bytes, ..self }
+    }
+
+    /// Reads ahead from where the reader is.
+    fn ahead(&self) -> BoxStream<'static, Result<Opened, ClientError>> {
+        let class = self.content.head.class.bytes();
+        let (first, end) = (self.at / class, self.to.div_ceil(class));
+        let (of, by) = (Arc::clone(&self.content), self.session.clone());
+        self.session
+            .jobs(Arc::clone(&self.content), first, end)
+            .map_ok(move |job| {
+                let (content, session) = (Arc::clone(&of), by.clone());
+                async move {
+                    let slot = job.slot;
+                    let done =
+                        session.open_slot(content, job, |_, plaintext| Ok(plaintext)).await?;
+                    let (plaintext, room) = done.unzip();
+                    Ok(Opened { slot, plaintext, _room: room.flatten() })
+                }
+            })
+            .try_buffered(index(self.ahead_bytes / class).clamp(1, SLOTS_AHEAD))
+            .boxed()
+    }
+
+    /// Gives back what was read ahead, and its room in the session's budget; the next call of [`Self::next`]
+    /// reads it again. For readers that wait for something else.
+    pub fn pause(&mut self) {
+        self.opened = None;
+    }
+
+    /// The length of the whole version.
+    pub fn length(&self) -> u64 {
+        self.content.length
+    }
+
+    /// The version's number.
+    pub fn version(&self) -> u64 {
+        self.content.number
+    }
+
+    /// When its content was last changed, in nanoseconds since the Unix epoch.
+    pub fn mtime_ns(&self) -> i64 {
+        self.content.mtime_ns
+    }
+
+    /// The next piece, of at most one slot; none at the end. After an error there is nothing more to
+    /// be had.
+    pub async fn next(&mut self) -> Result<Option<Plaintext>, ClientError> {
+        if self.at >= self.to {
+            if let Some(path) = self.download_of.take() {
+                count_fetched(&self.session, &path).await?;
+            }
+            return Ok(None);
+        }
+        if let Some(inline) = &self.content.inline {
+            let part = inline.get(index(self.from)..index(self.to)).unwrap_or_default();
+            self.at = self.to;
+            return Ok(Some(Plaintext::from(part.to_vec())));
+        }
+        let mut ahead = self.opened.take().unwrap_or_else(|| self.ahead());
+        let next = ahead.try_next().await;
+        self.opened = Some(ahead);
+        let Some(opened) = next? else { return Ok(None) };
+        let class = self.content.head.class.bytes();
+        let start = opened.slot * class;
+        let end = (start + class).min(self.to);
+        let (from, to) = (index(self.at - start), index(end - start));
+        self.at = end;
+        let piece = match opened.plaintext {
+            None => Plaintext::from(vec![0; to - from]),
+            Some(mut plaintext) if from == 0 => {
+                plaintext.truncate(to);
+                plaintext
+            }
+            Some(plaintext) => {
+                Plaintext::from(plaintext.get(from..to).unwrap_or_default().to_vec())
+            }
+        };
+        Ok(Some(piece))
+    }
+}
+
+fn index(offset: u64) -> usize {
+    usize::try_from(offset).unwrap_or(usize::MAX)
+}

@@ -1,0 +1,272 @@
+//! Bringing one thing back that a path has held: an older version, what was removed, or what gave its name to something
+//! else. What stands in its place goes to the trash, in the same step.
+
+use std::sync::Arc;
+
+use coffer_model::name::RemotePath;
+use coffer_model::object::{HeadLeaf, Kind};
+use coffer_model::op::{Base, Change, HeadChange, Op};
+
+use crate::file::input::Source;
+use crate::file::reader::{Content, FileReader};
+use crate::history::past::{Moment, as_of, history_since};
+use crate::history::versions::{How, Period, Which};
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::{Directory, Found};
+use crate::metadata::verify::Checked;
+use crate::namespace::names::{self, check_etag, required};
+use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::resolve::{attrs_and_head, nothing};
+use crate::session::{Session, Stat};
+use crate::types::error::ClientError;
+use crate::types::options::PutOptions;
+use crate::types::progress::Silent;
+
+/// A file or directory that was restored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    /// Its state now.
+    pub stat: Stat,
+    /// Who lost or regained access.
+    pub access: Vec<AccessEffect>,
+}
+
+/// What is to be restored.
+struct Item {
+    /// The directory it was in.
+    parent: Arc<Directory>,
+    /// The name it had there.
+    found: Found,
+    /// Which of its own versions; none: the one it had last.
+    version: Option<u64>,
+    /// How that is called.
+    shown: String,
+}
+
+pub(crate) async fn restore(
+    session: &Session,
+    path: &RemotePath,
+    which: Which,
+    to: &RemotePath,
+    if_etag: Option<&str>,
+) -> Result<Restored, ClientError> {
+    let item = Box::pin(session.item(path, which)).await?;
+    let access = Box::pin(session.put_back(&item, to, if_etag)).await?;
+    session.save_marks_if_due().await?;
+    Ok(Restored { stat: session.stat(to).await?, access })
+}
+
+/// Brings back what was removed under a name; where its directory was removed, or is another one now, from there.
+pub(crate) async fn undelete(
+    session: &Session,
+    path: &RemotePath,
+) -> Result<Vec<AccessEffect>, ClientError> {
+    match history_since(session).await {
+        // A cluster of a release that keeps no history, or one that is getting ready for it.
+        Ok(0) | Err(ClientError::OtherRelease) => {
+            names::undelete(session, path).await.map(|()| Vec::new())
+        }
+        // Not in the place of what somebody makes there meanwhile.
+        Ok(_) => restore(session, path, Which::Last, path, Some(""))
+            .await
+            .map(|restored| restored.access),
+        Err(error) => Err(error),
+    }
+}
+
+impl Session {
+    async fn item(&self, path: &RemotePath, which: Which) -> Result<Item, ClientError> {
+        let shown = match which {
+            Which::Version(number) => format!("version {number} of {path}"),
+            Which::Last | Which::Revision(_) => path.to_string(),
+        };
+        Ok(match which {
+            Which::Last => {
+                let period = self.periods_with_trash(path).await?.into_iter().next();
+                let period = period.ok_or_else(|| ClientError::not_found(path))?;
+                if period.gone.is_none() {
+                    return Err(ClientError::Exists { what: path.to_string() });
+                }
+                // Where it was moved to, it may have got others.
+                let version = self.last_version(&period).await?;
+                Item { parent: period.parent, found: period.found, version, shown }
+            }
+            Which::Version(number) => {
+                let (period, own) = self.version_at(path, number).await?;
+                let version = (period.found.kind() != Kind::Directory).then_some(own);
+                Item { parent: period.parent, found: period.found, version, shown }
+            }
+            Which::Revision(revision) => {
+                // The trash names a row by its present path and the revision at which it was removed.
+                let is_row = |period: &Period| {
+                    period.to == Some(revision)
+                        && period
+                            .gone
+                            .is_some_and(|gone| matches!(gone.how, How::Removed | How::Replaced))
+                };
+                let row = match self.periods_with_trash(path).await {
+                    Err(ClientError::NotFound { .. }) => None,
+                    periods => periods?.into_iter().rfind(is_row),
+                };
+                if let Some(period) = row {
+                    let version = self.last_version(&period).await?;
+                    return Ok(Item { parent: period.parent, found: period.found, version, shown });
+                }
+                let then = match revision < history_since(self).await? {
+                    true => Err(ClientError::not_found(path)),
+                    false => self.found_at(path, revision).await,
+                };
+                match then {
+                    Ok((parent, found)) => {
+                        let version = found.head.as_ref().map(|head| head.leaf.version);
+                        Item { parent, found, version, shown }
+                    }
+                    // Versions are listed with when they were written, which may be before the path led to them.
+                    Err(ClientError::NotFound { .. }) => {
+                        let (period, version) = self.version_written_at(path, revision).await?;
+                        Item { parent: period.parent, found: period.found, version, shown }
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        })
+    }
+
+    /// What a path led to at a revision, and the directory it was in.
+    async fn found_at(
+        &self,
+        path: &RemotePath,
+        revision: u64,
+    ) -> Result<(Arc<Directory>, Found), ClientError> {
+        let then = as_of(self, Moment::Revision(revision)).await?;
+        let located = then.locate(path, attrs_and_head()).await?;
+        Ok((Arc::clone(&located.parent), located.live(path)?))
+    }
+
+    /// Links the item under `to` unless it is there, then makes its version the current one.
+    async fn put_back(
+        &self,
+        item: &Item,
+        to: &RemotePath,
+        mut if_etag: Option<&str>,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        // A version that cannot be read fails before anything is changed.
+        let wanted = match item.version {
+            Some(version) => Some(self.version_leaf(item, version).await?),
+            None => None,
+        };
+        if let (Err(ClientError::NotFound { .. }), Some((parent, _))) =
+            (self.locate(to, nothing()).await, to.split())
+        {
+            self.mkdir(&parent, true).await?;
+        }
+        let (mut attempts, mut linked) = (self.attempts(to.to_string()), None);
+        loop {
+            let located = self.locate_to_link(to, attrs_and_head()).await?;
+            check_etag(if_etag, located.current(), to)?;
+            let rejection = match located
+                .current()
+                .filter(|found| found.inode() == item.found.inode())
+            {
+                Some(found) => {
+                    let differs = wanted
+                        .as_ref()
+                        .zip(found.head.as_ref())
+                        .filter(|(then, now)| then.leaf.version != now.leaf.version);
+                    let Some((then, now)) = differs else { break };
+                    match self.changes()?.apply(restoring(found, then, now)).await? {
+                        Ok(_) => break,
+                        Err(rejection) => rejection,
+                    }
+                }
+                // Another user took it away again.
+                None if linked.is_some() => break,
+                None if item.parent.is_out_of_reach() => {
+                    return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
+                }
+                None => {
+                    let source = self.current(&item.parent, &item.found).await?;
+                    if source.live_in.is_some() {
+                        return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
+                    }
+                    names::is_within_reach(&located.parent, to)?;
+                    let guards =
+                        if_etag.and(located.current()).and_then(required).into_iter().collect();
+                    match self
+                        .link_displacing(&source, Target { path: to, located: &located }, guards)
+                        .await?
+                    {
+                        Ok(effects) => {
+                            let version = |head: &Option<Checked<HeadLeaf>>| {
+                                head.as_ref().map(|head| head.leaf.version)
+                            };
+                            if wanted.is_none() || version(&wanted) == version(&source.found.head) {
+                                return Ok(effects);
+                            }
+                            (linked, if_etag) = (Some(effects), None);
+                            continue;
+                        }
+                        Err(rejection) => rejection,
+                    }
+                }
+            };
+            self.retry(&mut attempts, rejection, to).await?;
+        }
+        Ok(linked.unwrap_or_default())
+    }
+
+    /// A file that lives on elsewhere stays there; here comes a copy.
+    async fn copy_back(
+        &self,
+        item: &Item,
+        to: &RemotePath,
+        if_etag: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let (found, what) = (&item.found, to.to_string());
+        if found.kind() == Kind::Directory {
+            let what = format!(
+                "{what} was moved and has its content with it; copy it from where it is now, or set the directory \
+                 above back with --at"
+            );
+            return Err(ClientError::Invalid { what });
+        }
+        let number = item.version.unwrap_or_default();
+        let head = self.version_leaf(item, number).await?;
+        let content = Content::open(self, found, &head, &what)?;
+        let (length, class) = (content.length, content.head.class);
+        let options = PutOptions {
+            class: Some(class),
+            mtime_ns: Some(content.mtime_ns),
+            if_etag: if_etag.map(str::to_owned),
+            ..PutOptions::standard()
+        };
+        let source = Source::remote(FileReader::new(self, content, 0, length));
+        self.put_source(found.kind(), source, to, &options, false, &Silent).await.map(|_| ())
+    }
+
+    /// A version of a file, removed or not; 0: the current one.
+    async fn version_leaf(
+        &self,
+        item: &Item,
+        version: u64,
+    ) -> Result<Checked<HeadLeaf>, ClientError> {
+        let head = self.head_of(item.found.inode(), &item.found.vault, version, 0).await?;
+        head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.shown))
+    }
+}
+
+/// The op that makes an older version of a file its next one. Nothing is encrypted again.
+pub(crate) fn restoring(
+    file: &Found,
+    then: &Checked<HeadLeaf>,
+    now: &Checked<HeadLeaf>,
+) -> PlannedOp {
+    let restored = then.leaf.version;
+    let leaf = HeadLeaf { version: now.leaf.version + 1, restored, ..then.leaf.clone() };
+    let head = HeadChange {
+        change: Change { key: file.inode(), expected: Some(now.hash), leaf },
+        base: Base::Version(restored),
+        receipts_until: None,
+    };
+    PlannedOp::within(&file.vault, Op::Commit { head, attrs: None }, vec![then.payload.to_vec()])
+}

@@ -1,0 +1,846 @@
+//! Putting one file: cut into slots, sealed, stored on two nodes, and then named by one signed op. The
+//! version exists from the moment that op is applied; before it there are only chunks that nobody
+//! names, and after some time nobody keeps.
+//!
+//! [`Session::put_content`] is the story; what it calls is below it in the order of the calls.
+
+mod goal;
+mod named;
+mod seal;
+
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::sync::Arc;
+
+use coffer_crypto::content::{Attrs, INLINE_BYTES_MAX, Mode, Xattrs};
+use coffer_crypto::keys::{ChildSecret, DirectorySecret};
+use coffer_crypto::random::{random_bytes, write_id};
+use coffer_model::chunk::ChunkClass;
+use coffer_model::id::{ChunkId, InodeId, WriteId};
+use coffer_model::manifest::{CHANGES_MAX, Slot, SlotChunk};
+use coffer_model::name::{FileName, RemotePath};
+use coffer_model::object::{
+    EntryKey, EntryLeaf, EntryState, Kind, Leaf, LeafHash, Object, StagedKey, StagedLeaf,
+};
+use coffer_model::op::{Base, Change, Op, Rejection};
+use coffer_model::time::LogTime;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
+use tokio::sync::OwnedSemaphorePermit;
+
+use self::goal::Goal;
+use self::named::NamedRequest;
+pub(crate) use self::seal::{Seal, class_bytes};
+use crate::account::now_ns;
+use crate::chunk::manifest::Manifest;
+use crate::file::lease::{Promise, due};
+use crate::local::cache::ChunkCache;
+use crate::local::journal::{JOURNALED_BYTES_MIN, Stamp};
+use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
+use crate::metadata::inode::{Directory, FIRST_KEY, Found, Wrapped, seal_entry};
+use crate::types::error::ClientError;
+use crate::types::options::PutOptions;
+use crate::types::progress::{Note, Progress, Report, Silent, Tally};
+
+use crate::chunk::peers::FILE_BYTES_MIN;
+use crate::file::input::{PieceStream, Source};
+use crate::namespace::resolve::attrs_and_head;
+use crate::session::Session;
+
+/// Slots of one file under way at a time; their bytes are bounded by the session's budget.
+/// For a new file of this size it is asked first whether it fits into the quota.
+const ASKED_BYTES_MIN: u64 = 4 << 20;
+const SLOTS_IN_FLIGHT: usize = 256;
+/// A part of a large file: what one op changes at most.
+const PART_SLOTS: u64 = CHANGES_MAX as u64;
+/// Permission bits of a new file where nothing else is known.
+const FILE_MODE: u32 = 0o644;
+
+/// Where a file is put, and what stands there now.
+pub(crate) struct Target<'a> {
+    pub(crate) parent: Arc<Directory>,
+    pub(crate) name: &'a FileName,
+    /// What stands under the name, live or not.
+    pub(crate) found: Option<Found>,
+    /// Its remote path.
+    pub(crate) path: &'a str,
+}
+
+/// What is put.
+#[derive(Clone)]
+pub(crate) struct NewContent<'a> {
+    pub(crate) kind: Kind,
+    pub(crate) source: Source,
+    pub(crate) mode: Option<u32>,
+    pub(crate) xattrs: Option<Xattrs>,
+    pub(crate) mtime_ns: i64,
+    /// Whether the caller said the time, so that another one is another content.
+    pub(crate) mtime_given: bool,
+    pub(crate) class: Option<ChunkClass>,
+    pub(crate) if_version: Option<u64>,
+    pub(crate) if_etag: Option<String>,
+    /// What the caller calls this put; the same put again gets the first answer.
+    pub(crate) named: Option<WriteId>,
+    pub(crate) write: WriteId,
+    /// Whether chunks of this write may be stored already.
+    pub(crate) resumed: bool,
+    /// For a stream, which cannot be encrypted again: a new file's key and inode derive from this secret instead of the directory's,
+    /// so that they stay valid if a user is revoked during the upload.
+    pub(crate) seed: Option<Arc<DirectorySecret>>,
+    pub(crate) tally: &'a Tally,
+    pub(crate) progress: &'a dyn Progress,
+}
+
+impl NewContent<'_> {
+    /// The secret from which a new file's key and inode derive.
+    fn origin<'a>(&'a self, parent: &'a Directory) -> &'a DirectorySecret {
+        self.seed.as_deref().unwrap_or(&parent.secret)
+    }
+
+    /// Whether it is put only in the place of what the caller has seen.
+    fn is_guarded(&self) -> bool {
+        self.if_version.is_some() || self.if_etag.is_some()
+    }
+}
+
+/// A file that was put.
+#[derive(Clone)]
+pub(crate) struct Committed {
+    pub(crate) version: u64,
+    pub(crate) length: u64,
+    pub(crate) etag: Option<String>,
+}
+
+pub(crate) async fn put_file(
+    session: &Session,
+    local: &Path,
+    remote: &RemotePath,
+    options: &PutOptions,
+    progress: &dyn Progress,
+) -> Result<Report, ClientError> {
+    let file = File::open(local).map_err(|error| ClientError::local("open", local, error))?;
+    let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+    if !found.is_file() {
+        let mut options = options.clone();
+        options.mode = options.mode.or(Some(FILE_MODE));
+        return session.put(Box::new(file), local, remote, &options, progress).await;
+    }
+    let stamp = Stamp { length: found.len(), mtime_ns: mtime_ns(&found) };
+    let xattrs = crate::local::xattrs::read(&file, local);
+    let options = PutOptions {
+        xattrs: options.xattrs.clone().or_else(|| Some(listed(&xattrs))),
+        mode: options.mode.or(Some(found.mode())),
+        mtime_ns: options.mtime_ns.or(Some(stamp.mtime_ns)),
+        ..options.clone()
+    };
+    let source = {
+        let path = local.to_owned();
+        blocking(move || Source::file(file, &path)).await?
+    };
+    if stamp.length < JOURNALED_BYTES_MIN || options.write_id.is_some() {
+        let resumed = options.write_id.is_some();
+        return session.put_source(Kind::File, source, remote, &options, resumed, progress).await;
+    }
+
+    let (journal, path, to) = (session.journal().clone(), local.to_owned(), remote.clone());
+    let mut upload = blocking(move || journal.begin(&path, &to, stamp)).await?;
+    let put = |write: WriteId, resumed: bool, source: Source| {
+        let options = PutOptions { write_id: Some(write), ..options.clone() };
+        async move { session.put_source(Kind::File, source, remote, &options, resumed, progress).await }
+    };
+    let mut done = put(upload.write, upload.resumed, source.clone()).await;
+    if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
+        // What was staged is not a part of this content, whatever its length and time say.
+        upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
+        done = put(upload.write, false, source).await;
+    }
+    if matches!(done, Ok(_) | Err(ClientError::IsADirectory { .. })) {
+        blocking(move || upload.finish()).await?;
+    }
+    done
+}
+
+pub(crate) async fn put(
+    session: &Session,
+    reader: Box<dyn Read + Send>,
+    name: &Path,
+    remote: &RemotePath,
+    options: &PutOptions,
+    progress: &dyn Progress,
+) -> Result<Report, ClientError> {
+    let source = Source::stream(reader, name);
+    session
+        .put_source(Kind::File, source, remote, options, options.write_id.is_some(), progress)
+        .await
+}
+
+pub(crate) async fn put_bytes(
+    session: &Session,
+    bytes: &[u8],
+    remote: &RemotePath,
+    options: &PutOptions,
+) -> Result<Report, ClientError> {
+    let source = Source::Memory(bytes.into());
+    session
+        .put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
+        .await
+}
+
+pub(crate) async fn put_pieces(
+    session: &Session,
+    pieces: PieceStream,
+    remote: &RemotePath,
+    options: &PutOptions,
+) -> Result<Report, ClientError> {
+    session.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &Silent).await
+}
+
+impl Session {
+    /// Puts content as a file or symlink.
+    pub(crate) async fn put_source(
+        &self,
+        kind: Kind,
+        source: Source,
+        remote: &RemotePath,
+        options: &PutOptions,
+        resumed: bool,
+        progress: &dyn Progress,
+    ) -> Result<Report, ClientError> {
+        let located = self.locate_to_change(remote, attrs_and_head()).await?;
+        let is_directory = |found: &Found| found.is_live() && found.kind() == Kind::Directory;
+        if located.found.as_ref().is_some_and(is_directory) {
+            return Err(ClientError::IsADirectory { what: remote.to_string() });
+        }
+        let is_whole = matches!(source, Source::Memory(_));
+        let read = source.clone();
+        let tally = Tally::default();
+        let path = remote.exact();
+        progress.found(1, source.length().unwrap_or(0));
+        let content = NewContent {
+            kind,
+            seed: (!source.is_repeatable() && !resumed)
+                .then(|| Arc::new(DirectorySecret::generate())),
+            source,
+            mode: options.mode,
+            xattrs: options.xattrs.as_deref().map(attributes_of).transpose()?,
+            mtime_ns: options.mtime_ns.unwrap_or_else(now_ns),
+            mtime_given: options.mtime_ns.is_some(),
+            class: options.class,
+            if_version: options.if_version,
+            if_etag: options.if_etag.clone(),
+            named: options.write_id.filter(|_| is_whole),
+            write: options.write_id.unwrap_or_else(write_id),
+            resumed,
+            tally: &tally,
+            progress,
+        };
+        let target = Target {
+            parent: located.parent,
+            name: &located.name,
+            found: located.found,
+            path: &path,
+        };
+        let committed = self.put_content(target, content).await?;
+        if blocking(move || Ok(read.has_changed())).await? {
+            progress.noted(&path, Note::ChangedMeanwhile);
+        }
+        progress.done(&path);
+        self.save_marks_if_due().await?;
+        let Committed { version, length, etag } = committed;
+        Ok(Report { version, length, etag, transfer: tally.transfer() })
+    }
+
+    /// Puts content under a name: a new file, or a new version of the one that is there.
+    pub(crate) async fn put_content(
+        &self,
+        mut target: Target<'_>,
+        mut content: NewContent<'_>,
+    ) -> Result<Committed, ClientError> {
+        let mut uploaded: Option<Uploaded> = None;
+        // Why it is not known whether all that was stored is still there.
+        let mut unsure: Option<ClientError> = None;
+        let mut attempts = self.attempts(target.path);
+        let (mut sealed_anew, mut is_elsewhere) = (false, false);
+        let mut request = NamedRequest::of(content.named);
+        loop {
+            if std::mem::take(&mut is_elsewhere)
+                || self.must_resolve(&target.parent, target.found.as_ref())
+            {
+                let located =
+                    self.locate_to_change(&remote_path(target.path)?, attrs_and_head()).await?;
+                (target.parent, target.found) = (located.parent, located.found);
+            }
+            if let Some(done) = request.answered(self, target.path).await? {
+                return Ok(done);
+            }
+            if let Some(done) = self.is_done(&target, &content)? {
+                return Ok(done);
+            }
+            let goal = Goal::at(&target, &content)?;
+            if let Goal::Existing(existing) = &goal
+                && content.source.is_repeatable()
+            {
+                let is_stale = |(_, slot): &(u64, Slot)| matches!(slot, Slot::Chunk(chunk) if chunk.generation < existing.key.generation());
+                if uploaded.take_if(|stored| stored.changes.iter().any(is_stale)).is_some() {
+                    (content.write, content.resumed) = (write_id(), false);
+                }
+            }
+            let mut current = match uploaded.take() {
+                Some(current) if current.inode == goal.inode() => current,
+                // Nothing of it is sealed yet.
+                Some(current) if current.inline.is_some() => {
+                    Uploaded { inode: goal.inode(), ..current }
+                }
+                Some(mut lost) if !content.source.is_repeatable() => {
+                    // The winner's file has another key, and the source cannot be sealed again.
+                    self.renew_if_due(&mut lost.promise, &lost.changes, lost.found).await?;
+                    return self.take_name(&target, &content, lost).await;
+                }
+                _ => self.upload(&target, &goal, &content).await?,
+            };
+            self.renew_if_due(&mut current.promise, &current.changes, current.found).await?;
+            let op = goal.op(self.connection().cluster, &target, &content, &current)?;
+            let (slot_bytes, etag) = (op.slot_bytes(), op.etag(&self.connection().cluster));
+            let outcome = self.changes()?.apply(op.named(request.id())).await?;
+            content.tally.slot_changes(slot_bytes);
+            match outcome {
+                Ok(_) => {
+                    if let Some((cache, chunks)) = current.kept.take() {
+                        let (inode, version) = (goal.inode(), goal.version());
+                        blocking(move || Ok(cache.finish(inode, version, &chunks))).await?;
+                    }
+                    return Ok(Committed { version: goal.number(), length: current.length, etag });
+                }
+                Err(Rejection::Conflict { .. }) if content.is_guarded() => {
+                    return Err(ClientError::Conflict { what: target.path.to_owned() });
+                }
+                // Somebody was faster: look again. What is stored is still good for the same inode.
+                Err(Rejection::Conflict { .. }) => uploaded = Some(current),
+                // The file is gone, though perhaps another one has its name.
+                Err(Rejection::NotFound) if matches!(goal, Goal::Existing(_)) => {
+                    uploaded = Some(current);
+                }
+                // The inode id of this write is in use: the same upload went elsewhere meanwhile.
+                Err(Rejection::InodeExists) if content.source.is_repeatable() => {
+                    content.write = write_id();
+                    content.resumed = false;
+                }
+                // Somebody claimed a chunk before its file had it. Under another write id all chunks are others.
+                Err(Rejection::Manifest) if content.source.is_repeatable() && !sealed_anew => {
+                    sealed_anew = true;
+                    content.write = write_id();
+                    content.resumed = false;
+                }
+                // Too slow: ask for new receipts, and send again only what is gone.
+                Err(rejection @ Rejection::ReceiptsExpired) => {
+                    match self.renew(&mut current.promise, &current.changes, current.found).await {
+                        Ok(true) => uploaded = Some(current),
+                        Err(error) if !error.is_temporary() => return Err(error),
+                        _ if content.source.is_repeatable() => content.resumed = true,
+                        Ok(false) => return Err(ClientError::rejected(rejection, target.path)),
+                        // It may all be there: whoever did not answer is asked again.
+                        Err(error) => (uploaded, unsure) = (Some(current), Some(error)),
+                    }
+                }
+                // Access has changed. The content is encrypted again under the new key, unless it came from a stream.
+                Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
+                    if current.inline.is_some() || !content.source.is_repeatable() {
+                        uploaded = Some(current);
+                    } else {
+                        (content.write, content.resumed) = (write_id(), false);
+                    }
+                    self.retry(&mut attempts, rejection, &remote_path(target.path)?).await?;
+                    is_elsewhere = true;
+                    continue;
+                }
+                Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
+            }
+            attempts.next_attempt().await.map_err(|lost| unsure.take().unwrap_or(lost))?;
+            target.found = self.look_up(&target.parent, target.name).await?;
+        }
+    }
+
+    /// A resumed write that was committed after all, its answer lost: the current version is its own.
+    fn is_done(
+        &self,
+        target: &Target<'_>,
+        content: &NewContent<'_>,
+    ) -> Result<Option<Committed>, ClientError> {
+        let Some(found) = target.found.as_ref().filter(|found| found.is_live()) else {
+            return Ok(None);
+        };
+        let (Some(key), Some(head)) = (found.file_keys(), found.head.as_ref()) else {
+            return Ok(None);
+        };
+        if head.leaf.write != content.write || !content.resumed {
+            return Ok(None);
+        }
+        let cluster = &self.connection().cluster;
+        let info = crate::metadata::inode::open_version_info(cluster, found.inode(), key, head)?;
+        let same_time = !content.mtime_given || info.mtime_ns == content.mtime_ns;
+        if content.source.length() == Some(info.length) && same_time {
+            let (version, etag) = (found.version(), Some(found.etag()));
+            Ok(Some(Committed { version, length: info.length, etag }))
+        } else {
+            Err(ClientError::Conflict { what: "this write was committed already".to_owned() })
+        }
+    }
+
+    /// Stores the content under the goal's key, all of it, and stages all but the last part.
+    async fn upload(
+        &self,
+        target: &Target<'_>,
+        goal: &Goal,
+        content: &NewContent<'_>,
+    ) -> Result<Uploaded, ClientError> {
+        let inline_max = u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX);
+        if !content.resumed && matches!(goal, Goal::New { .. }) {
+            self.fits_quota(target.path, content.source.length()).await?;
+        }
+        let class = goal.class(content);
+        let seal = Arc::new(Seal {
+            cluster: self.connection().cluster,
+            inode: goal.inode(),
+            key: goal.file_key(target, content),
+            write: content.write,
+            class,
+            vault: Arc::clone(goal.vault(target)),
+        });
+        // A stream shows whether it is short when its first slot is read.
+        let class_bytes = class_bytes(class);
+        let first = match content.source.length() {
+            Some(length) if length > inline_max => None,
+            _ => Some(content.source.read_off(0, class_bytes).await?),
+        };
+        if let Some(first) = &first
+            && first.len() <= INLINE_BYTES_MAX
+        {
+            let length = u64::try_from(first.len()).unwrap_or(u64::MAX);
+            content.progress.bytes(length);
+            return Ok(Uploaded::inline(&seal, first.clone(), length));
+        }
+        if content.kind == Kind::Symlink {
+            return Err(ClientError::Unsupported {
+                what: format!("a symlink target of more than {INLINE_BYTES_MAX} bytes"),
+            });
+        }
+
+        let mut staging = self.staging(target, &seal, content).await?;
+        let long = content.source.length().is_none_or(|length| length >= FILE_BYTES_MIN);
+        let cache = if long { self.sources().cache() } else { None };
+        let mut kept = Vec::new();
+        let slots = self.read_slots(content.source.clone(), class, first);
+        let staged_slots = staging.found;
+        let mut stored = slots
+            .map_ok(|part| self.store_slot(&seal, part, staged_slots, content, cache.clone()))
+            .try_buffered(SLOTS_IN_FLIGHT)
+            .boxed();
+        loop {
+            let due_in = staging.promise.due_in(self.connection().clock.now());
+            let next = tokio::select! {
+                next = stored.try_next() => next?,
+                () = due(due_in) => {
+                    let Staging { promise, changes, found, .. } = &mut staging;
+                    self.renew_if_due(promise, changes, *found).await?;
+                    continue;
+                }
+            };
+            let Some(done) = next else { break };
+            if done.slot > 0 && done.slot.is_multiple_of(PART_SLOTS) {
+                self.stage(&mut staging, done.slot, &seal, target, content).await?;
+            }
+            if cache.is_some() {
+                kept.extend(done.entry.map(|entry| entry.chunk));
+            }
+            staging.take(done, self.connection().clock.now());
+        }
+        drop(stored);
+        let slots = staging.length.div_ceil(class.bytes());
+        staging.manifest.change(slots, &staging.changes)?;
+        Ok(Uploaded {
+            inode: seal.inode,
+            length: staging.length,
+            class,
+            inline: None,
+            base: if staging.leaf.is_some() { Base::Staged } else { Base::Empty },
+            root: staging.manifest.root,
+            slots,
+            changes: staging.changes,
+            found: staging.found,
+            promise: staging.promise,
+            kept: cache.map(|cache| (cache, kept)),
+        })
+    }
+
+    /// Refuses a new file that does not fit into the quota, before anything of it is sent. Of a file that is there nobody knows
+    /// how much is new.
+    async fn fits_quota(&self, path: &str, length: Option<u64>) -> Result<(), ClientError> {
+        let Some(length) = length.filter(|length| *length >= ASKED_BYTES_MIN) else {
+            return Ok(());
+        };
+        let home = path.parse::<RemotePath>().ok().and_then(|path| path.home().cloned());
+        if home.as_ref() != Some(self.name()) {
+            return Ok(());
+        }
+        // Where that is not known, the members refuse it in the end.
+        let Ok(usage) = self.usage().await else { return Ok(()) };
+        let fits = |quota: u64| usage.used_bytes.saturating_add(length) <= quota;
+        if usage.quota_bytes.is_none_or(fits) {
+            Ok(())
+        } else {
+            Err(ClientError::QuotaExceeded { owner: home })
+        }
+    }
+
+    /// The slots of a source, front to back, each with room for its bytes.
+    fn read_slots(
+        &self,
+        source: Source,
+        class: ChunkClass,
+        first: Option<Vec<u8>>,
+    ) -> impl futures_util::Stream<Item = Result<Part, ClientError>> + Send + '_ {
+        let start = Reader { source, slot: 0, first, ended: false };
+        stream::try_unfold(start, move |mut reader| async move {
+            let offset = reader.slot * class.bytes();
+            let over = reader.source.length().is_some_and(|length| offset >= length);
+            if reader.ended || over {
+                return Ok(None);
+            }
+            let left = reader.source.length().map_or(u64::MAX, |length| length - offset);
+            let mut bytes = reader.first.take();
+            if bytes.is_none() && matches!(reader.source, Source::Pieces(_)) {
+                // They come when their sender likes. Room that was taken before would be kept from others till then.
+                bytes = Some(reader.source.read_off(offset, class_bytes(class)).await?);
+            }
+            let room = self.chunks().reserve_upload(class.bytes().min(left)).await?;
+            let bytes = match bytes {
+                Some(bytes) => bytes,
+                None => reader.source.read_off(offset, class_bytes(class)).await?,
+            };
+            if bytes.is_empty() {
+                return Ok(None);
+            }
+            reader.ended = bytes.len() < class_bytes(class);
+            let part = Part { slot: reader.slot, bytes, room };
+            reader.slot += 1;
+            Ok(Some((part, reader)))
+        })
+    }
+
+    /// Seals one slot and stores it.
+    async fn store_slot(
+        &self,
+        seal: &Arc<Seal>,
+        part: Part,
+        staged_slots: u64,
+        content: &NewContent<'_>,
+        cache: Option<Arc<ChunkCache>>,
+    ) -> Result<StoredSlot, ClientError> {
+        let Part { slot, bytes, room } = part;
+        let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        let sealer = Arc::clone(seal);
+        let sealed = self.compute(move || sealer.slot(slot, bytes)).await??;
+        let Some((chunk, entry)) = sealed else {
+            content.tally.hole();
+            content.progress.bytes(length);
+            return Ok(StoredSlot { slot, length, entry: None, keep_until: None });
+        };
+        if let Some(cache) = cache {
+            let (id, sealed) = chunk.parts();
+            blocking(move || {
+                cache.put(&id, &sealed);
+                Ok(())
+            })
+            .await?;
+        }
+        // What a partial version names is kept; only its id is needed here.
+        let keep_until = if slot < staged_slots {
+            content.tally.chunk(false, 0);
+            None
+        } else {
+            let stored = self.chunks().store(seal.vault.inode(), chunk, content.resumed).await?;
+            content.tally.chunk(stored.sent, u64::from(entry.length));
+            Some(stored.keep_until)
+        };
+        drop(room);
+        content.progress.bytes(length);
+        Ok(StoredSlot { slot, length, entry: Some(entry), keep_until })
+    }
+
+    /// What an earlier attempt of a resumed write has staged.
+    async fn staging(
+        &self,
+        target: &Target<'_>,
+        seal: &Seal,
+        content: &NewContent<'_>,
+    ) -> Result<Staging, ClientError> {
+        let mut staging = Staging::of(seal.vault.inode());
+        let long = content.source.length().is_none_or(|all| all > PART_SLOTS * seal.class.bytes());
+        if !content.resumed || !long {
+            return Ok(staging);
+        }
+        let key = StagedKey { inode: seal.inode, write: seal.write };
+        if let Some(staged) = self.staged(key, &seal.vault).await? {
+            let fits =
+                staged.leaf.class == seal.class && staged.leaf.directory == target.parent.inode;
+            if !fits || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
+                return Err(source_changed(target.path));
+            }
+            staging.found = staged.leaf.slots;
+            staging.found_root = staged.leaf.root;
+            staging.leaf = Some(staged.hash);
+        }
+        Ok(staging)
+    }
+
+    /// Ends a part: all slots before `slots` go into the partial version.
+    async fn stage(
+        &self,
+        staging: &mut Staging,
+        slots: u64,
+        seal: &Seal,
+        target: &Target<'_>,
+        content: &NewContent<'_>,
+    ) -> Result<(), ClientError> {
+        let Staging { promise, changes, found, .. } = staging;
+        self.renew_if_due(promise, changes, *found).await?;
+        staging.manifest.change(slots, &staging.changes)?;
+        staging.manifest.keep_right_edge()?;
+        let changes = std::mem::take(&mut staging.changes);
+        let next = Promise::of(seal.vault.inode());
+        let mut promise = std::mem::replace(&mut staging.promise, next);
+        if slots <= staging.found {
+            let differs = slots == staging.found && staging.manifest.root != staging.found_root;
+            return if differs { Err(source_changed(target.path)) } else { Ok(()) };
+        }
+        let key = StagedKey { inode: seal.inode, write: seal.write };
+        let leaf = StagedLeaf {
+            directory: target.parent.inode,
+            class: seal.class,
+            slots,
+            root: staging.manifest.root,
+        };
+        let base = if staging.leaf.is_some() { Base::Staged } else { Base::Empty };
+        let staged = Change { key, expected: staging.leaf, leaf };
+        let next = LeafHash::of(
+            &seal.cluster,
+            &Object::Staged(key),
+            staged.expected,
+            &Leaf::Staged(staged.leaf.clone()),
+        );
+        let slot_bytes = changes.len() * SLOT_CHANGE_BYTES;
+        content.tally.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
+        let (mut vault, mut is_renewed) = (Arc::clone(&seal.vault), false);
+        // The put may hold the queue of its own path.
+        let mut attempts = crate::util::conflict::ConflictQueues::default().attempts(target.path);
+        loop {
+            let op = Op::Stage { staged: staged.clone(), base, receipts_until: promise.until() };
+            let planned = PlannedOp::within(&vault, op, Vec::new());
+            match self.changes()?.apply(planned.with_slots(changes.clone())).await? {
+                Ok(_) => break,
+                Err(Rejection::ReceiptsExpired)
+                    if !is_renewed && self.renew(&mut promise, &changes, staging.found).await? =>
+                {
+                    is_renewed = true
+                }
+                Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
+                    let path = remote_path(target.path)?;
+                    self.retry(&mut attempts, rejection, &path).await?;
+                    let located = self.locate_to_change(&path, attrs_and_head()).await?;
+                    vault = Arc::clone(
+                        located.current().map_or(&located.parent.vault, |found| &found.vault),
+                    );
+                }
+                Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
+            }
+        }
+        staging.leaf = Some(next);
+        Ok(())
+    }
+
+    /// Gives the name to a file that was made from a stream and lost its race: it is created beside
+    /// the winner and takes its place, as a rename over it does.
+    async fn take_name(
+        &self,
+        target: &Target<'_>,
+        content: &NewContent<'_>,
+        uploaded: Uploaded,
+    ) -> Result<Committed, ClientError> {
+        let cluster = self.connection().cluster;
+        let refused = || ClientError::Conflict { what: target.path.to_owned() };
+        let parent = &target.parent;
+        if uploaded.inode != content.origin(parent).inode_for(&content.write) {
+            return Err(refused());
+        }
+        let spare: FileName = format!(".coffer-{}", hex::encode(random_bytes::<8>()))
+            .parse()
+            .map_err(|_| ClientError::Stopped)?;
+        let beside =
+            Target { parent: Arc::clone(parent), name: &spare, found: None, path: target.path };
+        let goal = Goal::New { inode: uploaded.inode, former: None, versions_before: 0 };
+        let create = goal.op(cluster, &beside, content, &uploaded)?;
+        let Op::Create { entry, .. } = &create.op else { return Err(ClientError::Stopped) };
+        let from_key = entry.key;
+        let created = LeafHash::of(
+            &cluster,
+            &Object::Entry(from_key),
+            None,
+            &Leaf::Entry(entry.leaf.clone()),
+        );
+        let to_key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(target.name) };
+        let moved = EntryLeaf { state: EntryState::Moved { to: to_key }, ..entry.leaf.clone() };
+        let secret = ChildSecret::File(content.origin(parent).file_key_for(&content.write));
+        let inode = (uploaded.inode, content.kind);
+        let wrapped = Wrapped::Key(FIRST_KEY, &secret);
+        let (leaf, sealed_name) = seal_entry(&cluster, parent, target.name, inode, &wrapped, 0);
+        let expected = target.found.as_ref().map(|found| found.hash);
+        let rename = Op::Rename {
+            from: Change { key: from_key, expected: Some(created), leaf: moved },
+            to: Change { key: to_key, expected, leaf },
+        };
+        let ops = vec![create, PlannedOp::within(&parent.vault, rename, vec![sealed_name])];
+        let etag = ops[0].etag(&cluster);
+        for outcome in self.changes()?.apply_together(ops).await? {
+            outcome.map_err(|rejection| ClientError::rejected(rejection, target.path))?;
+        }
+        let version = target.found.as_ref().map_or(0, Found::versions_so_far) + 1;
+        Ok(Committed { version, length: uploaded.length, etag })
+    }
+}
+
+/// The path that is shown, as one that can be followed.
+pub(crate) fn remote_path(shown: &str) -> Result<RemotePath, ClientError> {
+    shown.parse().map_err(|why| ClientError::InvalidName { name: shown.to_owned(), why })
+}
+
+/// Content that is stored and waits for the op that names it.
+struct Uploaded {
+    inode: InodeId,
+    length: u64,
+    class: ChunkClass,
+    inline: Option<Vec<u8>>,
+    base: Base,
+    root: coffer_model::manifest::Root,
+    slots: u64,
+    changes: Vec<(u64, Slot)>,
+    /// Slots before this one were named by an earlier attempt.
+    found: u64,
+    promise: Promise,
+    /// What this machine keeps of it for others.
+    kept: Option<(Arc<ChunkCache>, Vec<ChunkId>)>,
+}
+
+impl Uploaded {
+    fn inline(seal: &Seal, content: Vec<u8>, length: u64) -> Self {
+        Self {
+            inode: seal.inode,
+            length,
+            class: ChunkClass::Large,
+            inline: Some(content),
+            base: Base::Empty,
+            root: None,
+            slots: 0,
+            changes: Vec::new(),
+            found: 0,
+            promise: Promise::of(seal.vault.inode()),
+            kept: None,
+        }
+    }
+}
+
+/// What an upload has gathered of the part it is in.
+struct Staging {
+    manifest: Manifest,
+    changes: Vec<(u64, Slot)>,
+    promise: Promise,
+    length: u64,
+    /// The partial version's leaf.
+    leaf: Option<LeafHash>,
+    /// How many slots an earlier attempt has staged, and to which root they led.
+    found: u64,
+    found_root: coffer_model::manifest::Root,
+}
+
+impl Staging {
+    fn of(home: InodeId) -> Self {
+        Self {
+            manifest: Manifest::default(),
+            changes: Vec::new(),
+            promise: Promise::of(home),
+            length: 0,
+            leaf: None,
+            found: 0,
+            found_root: None,
+        }
+    }
+
+    fn take(&mut self, stored: StoredSlot, now: LogTime) {
+        self.length += stored.length;
+        self.changes.extend(stored.entry.map(|chunk| (stored.slot, Slot::Chunk(chunk))));
+        self.promise.add(now, stored.keep_until);
+    }
+}
+
+/// The earlier of two times, where there are two.
+pub(crate) fn earliest(one: Option<LogTime>, other: Option<LogTime>) -> Option<LogTime> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(one.min(other)),
+        (one, other) => one.or(other),
+    }
+}
+
+struct Reader {
+    source: Source,
+    slot: u64,
+    first: Option<Vec<u8>>,
+    ended: bool,
+}
+
+/// One slot's plaintext, with room for its bytes.
+struct Part {
+    slot: u64,
+    bytes: Vec<u8>,
+    room: OwnedSemaphorePermit,
+}
+
+/// One slot that is stored, or is a hole.
+struct StoredSlot {
+    slot: u64,
+    length: u64,
+    entry: Option<SlotChunk>,
+    keep_until: Option<LogTime>,
+}
+
+/// Extended attributes as callers name them.
+pub(crate) fn listed(xattrs: &Xattrs) -> Vec<(Vec<u8>, Vec<u8>)> {
+    xattrs.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
+}
+
+fn attributes_of(listed: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ClientError> {
+    let mut xattrs = Xattrs::default();
+    for (name, value) in listed {
+        xattrs.insert(name, value)?;
+    }
+    Ok(xattrs)
+}
+
+pub(crate) fn plain_attrs(mode: u32, mtime_ns: i64) -> Attrs {
+    Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: Xattrs::default() }
+}
+
+/// The time of a local file's last change, as files have it.
+pub(crate) fn mtime_ns(found: &std::fs::Metadata) -> i64 {
+    found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec())
+}
+
+fn source_changed(path: &str) -> ClientError {
+    ClientError::SourceChanged { path: path.into() }
+}
+
+/// Runs file work off the event loop.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, ClientError> + Send + 'static,
+) -> Result<T, ClientError> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| ClientError::Stopped)?
+}

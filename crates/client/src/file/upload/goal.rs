@@ -1,0 +1,224 @@
+//! What a put is to make: a new file, or the next version of one that exists.
+
+use std::sync::Arc;
+
+use coffer_crypto::content::{Attrs, Mode, VersionInfo};
+use coffer_crypto::keys::ChildSecret;
+use coffer_crypto::padding::Padding;
+use coffer_crypto::plaintext::Plaintext;
+use coffer_model::chunk::ChunkClass;
+use coffer_model::hash::payload_hash;
+use coffer_model::id::{ClusterId, InodeId};
+use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf, Kind, LeafHash};
+use coffer_model::op::{Change, HeadChange, Op};
+
+use super::{FILE_MODE, NewContent, Target, Uploaded, plain_attrs};
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::{
+    FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, seal_attributes, seal_entry,
+    seal_version_info,
+};
+use crate::metadata::verify::Vault;
+use crate::namespace::names::check_etag;
+use crate::types::error::ClientError;
+
+/// The file that a put makes, or makes a new version of.
+pub(super) enum Goal {
+    /// One that does not exist yet; `former` is the tombstone under its name.
+    New { inode: InodeId, former: Option<LeafHash>, versions_before: u64 },
+    /// One that does.
+    Existing(Box<Existing>),
+}
+
+pub(super) struct Existing {
+    pub(super) inode: InodeId,
+    vault: Arc<Vault>,
+    pub(super) key: Arc<FileKeys>,
+    pub(super) head: crate::metadata::verify::Checked<HeadLeaf>,
+    versions_before: u64,
+    attrs: Option<crate::metadata::verify::Checked<AttrsLeaf>>,
+}
+
+impl Goal {
+    pub(super) fn at(target: &Target<'_>, content: &NewContent<'_>) -> Result<Self, ClientError> {
+        let what = || target.path.to_owned();
+        let Some(found) = target.found.as_ref().filter(|found| found.is_live()) else {
+            if content.if_version.is_some_and(|version| version > 0) {
+                return Err(ClientError::NotFound { what: what() });
+            }
+            check_etag(content.if_etag.as_deref(), None, &target.path)?;
+            let inode = content.origin(&target.parent).inode_for(&content.write);
+            let former = target.found.as_ref().map(|found| found.hash);
+            let versions_before = target.found.as_ref().map_or(0, Found::versions_so_far);
+            return Ok(Self::New { inode, former, versions_before });
+        };
+        found.secret.keys()?;
+        let key = match (found.kind(), found.file_keys()) {
+            (Kind::Directory, _) => return Err(ClientError::IsADirectory { what: what() }),
+            _ if content.if_version == Some(0) => {
+                return Err(ClientError::Exists { what: what() });
+            }
+            (kind, Some(key)) if kind == content.kind => Arc::clone(key),
+            (Kind::File, _) => return Err(ClientError::Exists { what: what() }),
+            _ => return Err(ClientError::NotAFile { what: what() }),
+        };
+        let head = found.head.clone();
+        let head = head.ok_or_else(|| ClientError::tampered("a file without a version"))?;
+        if content.if_version.is_some_and(|version| version != found.version()) {
+            return Err(ClientError::Conflict { what: what() });
+        }
+        check_etag(content.if_etag.as_deref(), Some(found), &target.path)?;
+        let (attrs, versions_before) = (found.attrs.clone(), found.versions_before);
+        let (inode, vault) = (found.inode(), Arc::clone(&found.vault));
+        Ok(Self::Existing(Box::new(Existing { inode, vault, key, head, versions_before, attrs })))
+    }
+
+    pub(super) fn inode(&self) -> InodeId {
+        match self {
+            Self::New { inode, .. } => *inode,
+            Self::Existing(existing) => existing.inode,
+        }
+    }
+
+    /// The vault the file lies in, or will.
+    pub(super) fn vault<'a>(&'a self, target: &'a Target<'_>) -> &'a Arc<Vault> {
+        match self {
+            Self::New { .. } => &target.parent.vault,
+            Self::Existing(existing) => &existing.vault,
+        }
+    }
+
+    /// The number of the version that it makes, at its name.
+    pub(super) fn number(&self) -> u64 {
+        match self {
+            Self::New { versions_before, .. } => versions_before + 1,
+            Self::Existing(existing) => existing.versions_before + self.version(),
+        }
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        match self {
+            Self::New { .. } => 1,
+            Self::Existing(existing) => existing.head.leaf.version + 1,
+        }
+    }
+
+    pub(super) fn class(&self, content: &NewContent<'_>) -> ChunkClass {
+        content.class.unwrap_or(match self {
+            Self::New { .. } => ChunkClass::Large,
+            Self::Existing(existing) => existing.head.leaf.class,
+        })
+    }
+
+    pub(super) fn file_key(&self, target: &Target<'_>, content: &NewContent<'_>) -> Arc<FileKeys> {
+        match self {
+            Self::New { .. } => {
+                Arc::new(FileKeys::new(content.origin(&target.parent).file_key_for(&content.write)))
+            }
+            Self::Existing(existing) => Arc::clone(&existing.key),
+        }
+    }
+
+    /// The op that makes what was uploaded the current version.
+    pub(super) fn op(
+        &self,
+        cluster: ClusterId,
+        target: &Target<'_>,
+        content: &NewContent<'_>,
+        uploaded: &Uploaded,
+    ) -> Result<PlannedOp, ClientError> {
+        let key = self.file_key(target, content);
+        let (inode, vault) = (self.inode(), self.vault(target));
+        let padding = vault.padding();
+        let info = VersionInfo {
+            length: uploaded.length,
+            mtime_ns: content.mtime_ns,
+            inline: uploaded.inline.as_ref().map(|bytes| Plaintext::from(bytes.to_vec())),
+        };
+        let payload =
+            seal_version_info(&cluster, inode, content.write, key.latest(), &info, padding)?;
+        let leaf = HeadLeaf {
+            version: self.version(),
+            write: content.write,
+            generation: key.generation(),
+            class: uploaded.class,
+            slots: uploaded.slots,
+            root: uploaded.root,
+            payload: payload_hash(&payload),
+            restored: 0,
+        };
+        let expected = match self {
+            Self::New { .. } => None,
+            Self::Existing(existing) => Some(existing.head.hash),
+        };
+        let head = HeadChange {
+            change: Change { key: inode, expected, leaf },
+            base: uploaded.base,
+            receipts_until: uploaded.promise.until(),
+        };
+        let object_key = Keys::File(&key);
+        let (op, blobs) = match self {
+            Self::New { former, .. } => {
+                let mode = content.mode.unwrap_or(FILE_MODE);
+                let xattrs = content.xattrs.clone().unwrap_or_default();
+                let attrs = Attrs { xattrs, ..plain_attrs(mode, content.mtime_ns) };
+                let (attrs, sealed) = seal_attributes(&cluster, inode, object_key, &attrs, padding);
+                let secret =
+                    ChildSecret::File(content.origin(&target.parent).file_key_for(&content.write));
+                let (entry, sealed_name) = seal_entry(
+                    &cluster,
+                    &target.parent,
+                    target.name,
+                    (inode, content.kind),
+                    &Wrapped::Key(FIRST_KEY, &secret),
+                    0,
+                );
+                let tag = target.parent.secret.name_tag(target.name);
+                let name = EntryKey { directory: target.parent.inode, tag };
+                let op = Op::Create {
+                    entry: Change { key: name, expected: *former, leaf: entry },
+                    attrs: Change { key: inode, expected: None, leaf: attrs },
+                    head: Some(head),
+                };
+                (op, vec![payload, sealed, sealed_name])
+            }
+            Self::Existing(existing) => {
+                let changed = existing.changed_attrs(&cluster, object_key, content, padding)?;
+                let (attrs, sealed) = changed.unzip();
+                let blobs = [payload].into_iter().chain(sealed).collect();
+                (Op::Commit { head, attrs }, blobs)
+            }
+        };
+        Ok(PlannedOp::within(vault, op, blobs).with_slots(uploaded.changes.clone()))
+    }
+}
+
+/// A change of attributes, and what is sealed beside it.
+type SealedAttrs = (Change<InodeId, AttrsLeaf>, Vec<u8>);
+
+impl Existing {
+    /// New attributes, where they are to change.
+    fn changed_attrs(
+        &self,
+        cluster: &ClusterId,
+        key: Keys<'_>,
+        content: &NewContent<'_>,
+        padding: Padding,
+    ) -> Result<Option<SealedAttrs>, ClientError> {
+        let Some(existing) = &self.attrs else { return Ok(None) };
+        if content.mode.is_none() && content.xattrs.is_none() {
+            return Ok(None);
+        }
+        let former = open_attributes(cluster, self.inode, key, existing)?;
+        let attrs = Attrs {
+            mode: content.mode.map_or(former.mode, Mode::from_bits),
+            xattrs: content.xattrs.clone().unwrap_or_else(|| former.xattrs.clone()),
+            mtime_ns: former.mtime_ns,
+        };
+        if attrs == former {
+            return Ok(None);
+        }
+        let (leaf, sealed) = seal_attributes(cluster, self.inode, key, &attrs, padding);
+        Ok(Some((Change { key: self.inode, expected: Some(existing.hash), leaf }, sealed)))
+    }
+}

@@ -1,0 +1,464 @@
+//! What a path has held: at each moment it led to at most one file or directory. The times for which it did are found
+//! name by name, since each directory on the way may have been another one earlier.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::{FileName, RemotePath};
+use coffer_model::object::{EntryLeaf, EntryState, Kind, LeafHash};
+use coffer_model::time::LogTime;
+
+use crate::metadata::inode::{Directory, Found, open_version_info};
+use crate::metadata::verify::{Held, Vault};
+use crate::namespace::names::Page;
+use crate::namespace::resolve::{Located, Place};
+use crate::session::{Session, VersionInfo};
+use crate::types::error::ClientError;
+
+/// The most times that are looked at for one path; what is older is found by its moment.
+pub(crate) const PERIODS_MAX: usize = 10_000;
+/// Versions asked for at a time.
+const VERSIONS_PAGE: u32 = 500;
+/// What the token of a page begins with; one of another listing is no token.
+const VERSIONS_TOKEN: u8 = 3;
+
+/// Which of the things that a path has held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Which {
+    /// The last one.
+    Last,
+    /// The version with this number.
+    Version(u64),
+    /// What it held at this revision.
+    Revision(u64),
+}
+
+/// How something left a path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum How {
+    /// It was removed.
+    Removed,
+    /// It was moved, and has its story there.
+    Moved,
+    /// Something else got its name.
+    Replaced,
+    /// A directory above it was removed, moved or replaced.
+    WithDirectory,
+}
+
+/// The end of the time for which a path held something.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Gone {
+    /// How it left.
+    pub how: How,
+    /// Log time, as the server says.
+    pub at: LogTime,
+    /// Who did it.
+    pub by: PrincipalId,
+}
+
+/// A time for which a path led to one file or directory.
+#[derive(Clone)]
+pub(crate) struct Period {
+    /// The directory it was in.
+    pub(crate) parent: Arc<Directory>,
+    /// The name as it was then.
+    pub(crate) found: Found,
+    /// The first op that counts, and the one that ended it; none while it lasts.
+    from: u64,
+    pub(crate) to: Option<u64>,
+    /// Log time at which it began, as the server says.
+    since: LogTime,
+    pub(crate) gone: Option<Gone>,
+    /// Whether all directories above are those of today, so that its versions have numbers.
+    is_numbered: bool,
+}
+
+impl Period {
+    /// Of a file that is shared by itself: what its name has held besides is not for the user.
+    fn of_shared(located: Located, path: &RemotePath) -> Result<Self, ClientError> {
+        let parent = Arc::clone(&located.parent);
+        let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
+        let found = located.live(path)?;
+        Ok(Self { parent, found, from, to, since, gone, is_numbered: true })
+    }
+}
+
+/// Which periods belong to a path.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    Path,
+    WithTrash,
+}
+
+/// A directory that a path led through, and when.
+struct Above {
+    directory: Arc<Directory>,
+    from: u64,
+    to: Option<u64>,
+    since: LogTime,
+    gone: Option<Gone>,
+    is_numbered: bool,
+}
+
+impl Session {
+    /// The times for which a path led somewhere, newest first.
+    pub(crate) async fn periods(&self, path: &RemotePath) -> Result<Vec<Period>, ClientError> {
+        self.periods_of(path, Scope::Path).await
+    }
+
+    /// The same, with what was removed from its directory before that got its name: the trash lists it under this path.
+    pub(crate) async fn periods_with_trash(
+        &self,
+        path: &RemotePath,
+    ) -> Result<Vec<Period>, ClientError> {
+        self.periods_of(path, Scope::WithTrash).await
+    }
+
+    async fn periods_of(
+        &self,
+        path: &RemotePath,
+        scope: Scope,
+    ) -> Result<Vec<Period>, ClientError> {
+        let is_a_directory = || ClientError::IsADirectory { what: path.to_string() };
+        let (root, depth) = match self.start(path).await? {
+            (Place::Home(root), depth) => (root, depth),
+            (Place::Name(located), _) => return Ok(vec![Period::of_shared(*located, path)?]),
+            (Place::Top, _) => return Err(ClientError::not_found(path)),
+            (Place::Way(_), _) => return Err(is_a_directory()),
+        };
+        let (last, above) = path.names()[depth..].split_last().ok_or_else(is_a_directory)?;
+        let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
+        let mut at = vec![Above { directory: root, from, to, since, gone, is_numbered: true }];
+        for name in above {
+            let periods = self.below(&at, name, scope).await?;
+            let directories = periods.into_iter().filter_map(|period| {
+                let directory = period.found.directory().cloned()?;
+                let Period { from, to, since, gone, is_numbered, .. } = period;
+                let is_numbered = is_numbered && to.is_none();
+                Some(Above { directory, from, to, since, gone, is_numbered })
+            });
+            at = directories.collect();
+        }
+        let mut periods = self.below(&at, last, scope).await?;
+        if periods.is_empty() {
+            return Err(ClientError::not_found(path));
+        }
+        // What was replaced before names counted versions has the numbers of what came next: those stay with the newer one.
+        let mut newer: Option<(InodeId, u64)> = None;
+        for period in periods.iter_mut().filter(|period| period.is_numbered) {
+            let (inode, before) = (period.found.inode(), period.found.versions_before);
+            period.is_numbered = newer.is_none_or(|(it, from)| it == inode || before < from);
+            if period.is_numbered {
+                newer = Some((inode, before));
+            }
+        }
+        Ok(periods)
+    }
+
+    /// What a name held in each of these directories, while the path led there.
+    async fn below(
+        &self,
+        above: &[Above],
+        name: &FileName,
+        scope: Scope,
+    ) -> Result<Vec<Period>, ClientError> {
+        let mut periods = Vec::new();
+        for above in above {
+            let with_trash =
+                scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != How::Moved);
+            let tag = above.directory.secret.name_tag(name);
+            let held = match self
+                .held(&above.directory, tag, if with_trash { 0 } else { above.from })
+                .await
+            {
+                // It was purged, or moved out of the user's reach.
+                Err(ClientError::NotFound { .. }) => continue,
+                Err(ClientError::Denied { .. }) if above.to.is_some() => continue,
+                held => held?,
+            };
+            for Held { parent, found, began, since, ended } in held {
+                let begins_later = above.to.is_some_and(|to| began >= to);
+                let ended_before = ended.is_some_and(|(end, gone)| {
+                    end < above.from && !(with_trash && gone.how != How::Moved)
+                });
+                if begins_later || ended_before || periods.len() >= PERIODS_MAX {
+                    continue;
+                }
+                let (end, gone) =
+                    ended.filter(|(end, _)| above.to.is_none_or(|to| *end <= to)).unzip();
+                periods.push(Period {
+                    parent,
+                    found,
+                    from: if end.is_some_and(|end| end < above.from) {
+                        began
+                    } else {
+                        began.max(above.from)
+                    },
+                    to: end.or(above.to),
+                    since: since.max(above.since),
+                    gone: gone.or(above.gone.map(|gone| Gone { how: How::WithDirectory, ..gone })),
+                    is_numbered: above.is_numbered,
+                });
+            }
+        }
+        Ok(periods)
+    }
+
+    /// One page of the versions of an inode, newest first.
+    async fn versions_of(
+        &self,
+        period: &Period,
+        page_size: u32,
+        page_token: String,
+    ) -> Result<(Vec<VersionInfo>, String), ClientError> {
+        let (connection, found) = (self.connection(), &period.found);
+        if found.kind() == Kind::Directory {
+            return Ok((vec![directory_version(period)], String::new()));
+        }
+        let key = found
+            .file_keys()
+            .ok_or_else(|| ClientError::Denied { what: found.name.to_string() })?;
+        let inode = found.inode();
+        let (heads, next) =
+            self.heads(inode, &found.vault, period.to, (page_size, page_token)).await?;
+        let mut versions = Vec::with_capacity(heads.len());
+        for (head, committed) in heads {
+            let number = head.leaf.version;
+            let info = open_version_info(&connection.cluster, inode, key, &head)?;
+            let before = found.versions_before;
+            let numbered =
+                |number: u64| if period.is_numbered { before.saturating_add(number) } else { 0 };
+
+            let version = VersionInfo {
+                version: numbered(number),
+                revision: head.sequence + 1,
+                kind: found.kind(),
+                gone: None,
+                length: info.length,
+                mtime_ns: info.mtime_ns,
+                committed,
+                author: head.author,
+                restored: Some(head.leaf.restored)
+                    .filter(|it| *it > 0)
+                    .map(numbered)
+                    .filter(|it| *it > 0),
+            };
+            versions.push(version);
+        }
+        Ok((versions, next))
+    }
+}
+
+/// A directory that a path has led to counts as one version.
+fn directory_version(period: &Period) -> VersionInfo {
+    let found = &period.found;
+    let version = if period.is_numbered { found.versions_before + 1 } else { 0 };
+    VersionInfo {
+        version,
+        revision: period.from + 1,
+        kind: Kind::Directory,
+        gone: None,
+        length: 0,
+        mtime_ns: 0,
+        committed: period.since,
+        author: found.author,
+        restored: None,
+    }
+}
+
+pub(crate) async fn versions(
+    session: &Session,
+    path: &RemotePath,
+) -> Result<Vec<VersionInfo>, ClientError> {
+    let mut page = session.versions_page(path, VERSIONS_PAGE, None).await?;
+    let mut versions = page.items;
+    while let Some(token) = page.next {
+        page = session.versions_page(path, VERSIONS_PAGE, Some(&token)).await?;
+        versions.extend(page.items);
+    }
+    Ok(versions)
+}
+
+/// Where a list of what a path has held goes on.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct VersionsToken {
+    /// The time that comes next, or is not at its end: its first op, and what it held.
+    from: u64,
+    inode: InodeId,
+    page_token: String,
+    /// Whether the last version of that time was given already.
+    is_under_way: bool,
+}
+
+impl VersionsToken {
+    fn encode(&self) -> String {
+        hex::encode(encode(&(VERSIONS_TOKEN, self)))
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let (kind, token): (u8, Self) = decode("page token", &hex::decode(text).ok()?).ok()?;
+        Some(token).filter(|_| kind == VERSIONS_TOKEN)
+    }
+}
+
+pub(crate) async fn versions_page(
+    session: &Session,
+    path: &RemotePath,
+    page_size: u32,
+    token: Option<&str>,
+) -> Result<Page<VersionInfo>, ClientError> {
+    let periods = session.periods(path).await?;
+    let is_file = |period: &Period| period.found.kind() != Kind::Directory;
+    if !periods.iter().any(is_file) && periods.len() == 1 && periods[0].to.is_none() {
+        return Err(ClientError::IsADirectory { what: path.to_string() });
+    }
+    let wanted = usize::try_from(page_size.max(1)).unwrap_or(usize::MAX);
+    let token = match token {
+        Some(token) => Some(VersionsToken::decode(token).ok_or(ClientError::WrongPageToken)?),
+        None => None,
+    };
+    let is_next = |period: &Period| {
+        token
+            .as_ref()
+            .is_none_or(|token| (period.from, period.found.inode()) == (token.from, token.inode))
+    };
+    let start = periods.iter().position(is_next).ok_or(ClientError::WrongPageToken)?;
+    let mut seen: BTreeSet<InodeId> =
+        periods[..start].iter().map(|period| period.found.inode()).collect();
+    let (mut page_token, mut is_under_way) =
+        token.map_or_else(Default::default, |token| (token.page_token, token.is_under_way));
+    let mut items = Vec::new();
+    for period in &periods[start..] {
+        // What came back to the path is listed once, with the newest time.
+        if !seen.insert(period.found.inode()) && !is_under_way {
+            continue;
+        }
+        loop {
+            if items.len() >= wanted {
+                let (from, inode) = (period.from, period.found.inode());
+                let token = VersionsToken { from, inode, page_token, is_under_way };
+                return Ok(Page { items, next: Some(token.encode()) });
+            }
+            let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
+            let asked = session.versions_of(period, left, std::mem::take(&mut page_token)).await;
+            let (versions, next) = match asked {
+                // It was purged while we were on the way.
+                Err(ClientError::NotFound { .. }) => break,
+                // It has left the path, and the user's reach.
+                Err(ClientError::Denied { .. }) if period.to.is_some() => break,
+                asked => asked?,
+            };
+            for mut version in versions {
+                if !is_under_way {
+                    version.gone = period.gone;
+                    is_under_way = true;
+                }
+                items.push(version);
+            }
+            page_token = next;
+            if page_token.is_empty() {
+                break;
+            }
+        }
+        (page_token, is_under_way) = (String::new(), false);
+    }
+    Ok(Page { items, next: None })
+}
+
+impl Session {
+    /// A version that a path has had: the file as it was there, and its own number of the version.
+    pub(crate) async fn version_at(
+        &self,
+        path: &RemotePath,
+        number: u64,
+    ) -> Result<(Period, u64), ClientError> {
+        let missing = || ClientError::not_found(format!("version {number} of {path}"));
+        let periods = match self.periods(path).await {
+            Err(ClientError::NotFound { .. }) => return Err(missing()),
+            periods => periods?,
+        };
+        // The newest time whose numbers begin before this one.
+        let of_number =
+            |period: &Period| period.is_numbered && number > period.found.versions_before;
+        let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
+        let own = number - period.found.versions_before;
+        // Later versions belong to where the file went, and have its keys.
+        if self.last_version(&period).await?.is_some_and(|last| own > last) {
+            return Err(missing());
+        }
+        Ok((period, own))
+    }
+}
+
+impl Session {
+    /// What a path has held that was written at this revision or before, though the path may have led there only later, or
+    /// from before history was kept: of names from then only the end is known. Gives the version by its own number; none
+    /// for a directory.
+    pub(crate) async fn version_written_at(
+        &self,
+        path: &RemotePath,
+        revision: u64,
+    ) -> Result<(Period, Option<u64>), ClientError> {
+        for period in self.periods(path).await? {
+            if period.to.is_some_and(|to| to < revision) {
+                continue;
+            }
+            if period.found.kind() == Kind::Directory {
+                if period.from < revision || period.to == Some(period.from) {
+                    return Ok((period, None));
+                }
+                continue;
+            }
+            if let Some(number) =
+                self.newest_version(period.found.inode(), &period.found.vault, revision).await?
+            {
+                return Ok((period, Some(number)));
+            }
+        }
+        Err(ClientError::not_found(format!("what {path} held at revision {revision}")))
+    }
+
+    /// The version that a file had when it left a path, by its own number; none for a directory.
+    pub(crate) async fn last_version(&self, period: &Period) -> Result<Option<u64>, ClientError> {
+        match period.to {
+            Some(to) if period.found.file_keys().is_some() => {
+                self.newest_version(period.found.inode(), &period.found.vault, to).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// The newest version of a file that existed at a revision, by its own number.
+    pub(crate) async fn newest_version(
+        &self,
+        inode: InodeId,
+        vault: &Vault,
+        revision: u64,
+    ) -> Result<Option<u64>, ClientError> {
+        let mut token = String::new();
+        loop {
+            let (heads, next) =
+                self.heads(inode, vault, Some(revision), (VERSIONS_PAGE, token)).await?;
+            if !heads.is_empty() || next.is_empty() {
+                return Ok(heads.first().map(|(head, _)| head.leaf.version));
+            }
+            token = next;
+        }
+    }
+}
+
+/// What a leaf of a name is called.
+pub(crate) fn tombstone(
+    cluster: &coffer_model::id::ClusterId,
+    found: &Found,
+) -> (EntryLeaf, LeafHash) {
+    let leaf = EntryLeaf { state: EntryState::Deleted, ..found.entry.clone() };
+    let object = coffer_model::object::Object::Entry(found.key);
+    let sealed = coffer_model::object::Leaf::Entry(leaf.clone());
+    let hash = LeafHash::of(cluster, &object, Some(found.hash), &sealed);
+    (leaf, hash)
+}

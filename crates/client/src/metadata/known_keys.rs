@@ -1,0 +1,188 @@
+//! Whom the user has met: a name stands for the identity it had then, and for those that this one has signed for since. A server
+//! that puts another key in its place is found out.
+//!
+//! ```text
+//! people = borsh { format: u8 = 1, people: Vec<{ name: String, principal: [u8; 16], identity: [u8; 32] }> }
+//! ```
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+
+use coffer_crypto::keyring::Pin;
+
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::PrincipalId;
+use coffer_model::name::UserName;
+use coffer_model::signing::PublicKey;
+use coffer_service::files::{PRIVATE_FILE, write_atomically};
+
+use crate::local::state_dir::{make_parent, read_if_there};
+use crate::metadata::verify::Principal;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+const FORMAT: u8 = 1;
+
+type Known = BTreeMap<UserName, (Option<PrincipalId>, PublicKey)>;
+
+/// The identities of other people, by name.
+pub(crate) struct People {
+    path: Option<PathBuf>,
+    known: Mutex<Known>,
+}
+
+impl People {
+    /// The user, those that were met on this machine, and those in the keyring. This machine knows best: a new key is accepted or
+    /// renewed here first, and reaches the keyring with the next login.
+    pub(crate) fn load(
+        path: Option<PathBuf>,
+        (own_name, own_principal, own_identity): (&UserName, PrincipalId, PublicKey),
+        pins: &[Pin],
+    ) -> Result<Self, ClientError> {
+        let mut known: Known =
+            pins.iter().map(|pin| (pin.name.clone(), (None, pin.identity))).collect();
+        if let Some(path) = &path
+            && let Some(bytes) = read_if_there(path)?
+        {
+            let (format, people): (u8, Vec<(UserName, PrincipalId, PublicKey)>) =
+                decode("list of people", &bytes).map_err(|error| {
+                    ClientError::local("read", path, std::io::Error::other(error.to_string()))
+                })?;
+            if format != FORMAT {
+                let what = format!("{} has been written by a later version", path.display());
+                return Err(ClientError::Newer { what });
+            }
+            for (name, principal, identity) in people {
+                known.insert(name, (Some(principal), identity));
+            }
+        }
+        known.insert(own_name.clone(), (Some(own_principal), own_identity));
+        Ok(Self { path, known: Mutex::new(known) })
+    }
+
+    fn identity(&self, name: &UserName) -> Option<PublicKey> {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.get(name).map(|(_, identity)| *identity)
+    }
+
+    /// All of them, for the keyring.
+    pub(crate) fn pins(&self) -> Vec<Pin> {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let pin = |(name, (_, identity)): (&UserName, &(Option<PrincipalId>, PublicKey))| Pin {
+            name: name.clone(),
+            identity: *identity,
+        };
+        known.iter().map(pin).collect()
+    }
+
+    /// Forgets whom a name stood for.
+    fn forget(&self, name: &UserName) {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
+    }
+
+    /// Whether a record agrees with the pins of its name and of its id.
+    pub(crate) fn allows(
+        &self,
+        name: &UserName,
+        id: PrincipalId,
+        has_identity: impl Fn(&PublicKey) -> bool,
+    ) -> bool {
+        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.iter().all(|(pinned, (principal, identity))| {
+            if pinned == name {
+                has_identity(identity) && principal.is_none_or(|it| it == id)
+            } else {
+                *principal != Some(id)
+            }
+        })
+    }
+
+    /// Checks somebody's identity against the one that was met, or remembers it.
+    pub(crate) fn meet(&self, met: &Principal) -> Result<(), ClientError> {
+        let name = &met.name;
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((principal, identity)) = known.get(name) {
+            if !met.has_identity(identity) || principal.is_some_and(|it| it != met.id) {
+                return Err(ClientError::KeyChanged { name: name.to_string() });
+            }
+            if principal.is_some() && *identity == met.identity {
+                return Ok(());
+            }
+        }
+        known.insert(name.clone(), (Some(met.id), met.identity));
+        let Some(path) = &self.path else { return Ok(()) };
+        let people: Vec<_> = known
+            .iter()
+            .filter_map(|(name, (principal, identity))| Some((name, (*principal)?, identity)))
+            .collect();
+        make_parent(path)?;
+        write_atomically(path, &encode(&(FORMAT, people)), PRIVATE_FILE)
+            .map_err(|error| ClientError::local("write", path, error))
+    }
+}
+
+/// The public key that the user knows somebody by.
+pub(crate) async fn fingerprint(
+    session: &Session,
+    name: &UserName,
+) -> Result<PublicKey, ClientError> {
+    // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
+    match session.meet(name).await {
+        Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
+            let known = session.people().identity(name);
+            known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
+        }
+        met => met.map(|met| met.identity),
+    }
+}
+
+/// From now on a name stands for whom the cluster says it does.
+pub(crate) async fn accept(session: &Session, name: &UserName) -> Result<PublicKey, ClientError> {
+    if name == session.name() {
+        return Err(ClientError::Invalid { what: "your own key is not in question".to_owned() });
+    }
+    session.people().forget(name);
+    session.meet(name).await.map(|met| met.identity)
+}
+
+impl Session {
+    /// The user or group with a name, whose identity is the one that was met first.
+    pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
+        let found = self.connection().principal_named(name).await?;
+        let met = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
+        self.admit(met).await
+    }
+
+    /// The same by id.
+    pub(crate) async fn meet_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
+        self.admit(self.principal_by_id(id).await?).await
+    }
+
+    async fn admit(&self, met: Principal) -> Result<Principal, ClientError> {
+        self.people().meet(&met)?;
+        let verifier = &self.connection().verifier;
+        verifier.admit_principal(&met)?;
+        // Who made a group has signed for its first members, and is somebody the user may know.
+        if let Some(founder) = verifier.founder(met.id) {
+            let founder = self.principal_by_id(founder).await?;
+            self.people().meet(&founder)?;
+            verifier.admit_principal(&founder)?;
+        }
+        Ok(met)
+    }
+
+    /// The users and groups that a verified record names, in that order.
+    pub(crate) async fn principals(
+        &self,
+        ids: &[PrincipalId],
+    ) -> Result<Vec<Principal>, ClientError> {
+        let found: Option<Vec<_>> = self.connection().principals(ids).await?.into_iter().collect();
+        found.ok_or_else(|| ClientError::tampered("the record of a user is withheld"))
+    }
+
+    /// The user or group with an id.
+    pub(crate) async fn principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
+        self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
+    }
+}

@@ -1,0 +1,132 @@
+//! The only module that reads the directory's answers. It turns them into verified types.
+//!
+//! Each entry point takes what the caller expects (a directory, a vault, an inode, a name) from verified state, sends the query,
+//! and binds the answer to it. A genuine record is not enough: it must be the requested one. Keys are encrypted only to a
+//! [`Principal`] or to the [`KnownRecord`] of a [`Vault`], and no other module can construct those.
+//!
+//! Log positions, times and flags are unsigned. They are bounded by signed values where possible; `docs/threat-model.md` says
+//! what a server can still do with them.
+
+mod chain;
+mod checkpoints;
+mod entry;
+mod history;
+mod identity;
+mod leaves;
+mod listing;
+mod objects;
+mod path;
+mod principal;
+mod proofs;
+mod query;
+mod record;
+mod shares;
+mod vault;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use coffer_model::hash::Hash;
+use coffer_model::id::{ClusterId, InodeId, PrincipalId};
+use coffer_model::object::LeafHash;
+use coffer_model::session::{Certificate, CertificateHash};
+use coffer_model::signing::PublicKey;
+use coffer_proto::v1 as pb;
+use coffer_service::cache::BoundedCache;
+
+pub(crate) use self::checkpoints::Checkpoints;
+pub(crate) use self::history::Held;
+use self::identity::Identity;
+pub(crate) use self::identity::user_record;
+pub(crate) use self::listing::{LIST_ATTEMPTS, ListStop, Listing, Position};
+pub(crate) use self::path::Current;
+pub(crate) use self::principal::Principal;
+pub(crate) use self::query::{Questions, id_bytes};
+pub(crate) use self::record::KnownRecord;
+pub(crate) use self::shares::{ShareList, SharedRoot};
+pub(crate) use self::vault::Vault;
+#[cfg(test)]
+pub(crate) use self::{proofs::Proven, query::object_query};
+use crate::types::error::ClientError;
+
+/// Headers whose signature was checked; many ops share one.
+const HEADERS_REMEMBERED: usize = 8192;
+/// Sessions whose certificate was checked.
+const SESSIONS_REMEMBERED: usize = 4096;
+
+/// Access records that were checked.
+const RECORDS_REMEMBERED: usize = 4096;
+/// Pages of previous keys, of up to 1 MiB each.
+const KEY_PAGES_REMEMBERED: usize = 16;
+
+/// Checks what servers hand out in one cluster.
+pub(crate) struct Verifier {
+    cluster: ClusterId,
+    headers: BoundedCache<Hash, ()>,
+    sessions: BoundedCache<CertificateHash, Arc<Certificate>>,
+    /// The keys that sign for somebody: that of the registration, and each that took the place of the one before.
+    identities: Mutex<BTreeMap<PrincipalId, Vec<Identity>>>,
+    /// Users of whom another key was named than is known: they may have renewed theirs.
+    unproven: Mutex<BTreeSet<PrincipalId>>,
+    /// Whose the homes are.
+    owners: Mutex<BTreeMap<InodeId, PrincipalId>>,
+    /// Groups, with who made them.
+    founders: Mutex<BTreeMap<PrincipalId, PrincipalId>>,
+    own: PrincipalId,
+    /// Access records by their hash; none for what is the record of a home that was never shared as a whole.
+    records: BoundedCache<LeafHash, Option<Arc<KnownRecord>>>,
+    pub(crate) checkpoints: Checkpoints,
+    /// Records whose key was rotated after the last expiry on their list, which their signed time is too coarse to show.
+    rotated_after_expiry: BoundedCache<LeafHash, ()>,
+    /// Pages of encrypted previous keys, by inode and the generation that they precede.
+    earlier_keys: BoundedCache<(InodeId, u32), Arc<[pb::FormerKey]>>,
+}
+
+/// A leaf that passed every check.
+#[derive(Clone, Debug)]
+pub(crate) struct Checked<L> {
+    pub(crate) leaf: L,
+    pub(crate) hash: LeafHash,
+    pub(crate) payload: Bytes,
+    /// Who set it.
+    pub(crate) author: PrincipalId,
+    /// The log position of its op. Unsigned.
+    pub(crate) sequence: u64,
+}
+
+impl Verifier {
+    /// For a user who had these identities, the present one last.
+    pub(crate) fn new(cluster: ClusterId, own: PrincipalId, identities: Vec<PublicKey>) -> Self {
+        Self {
+            cluster,
+            headers: BoundedCache::new(HEADERS_REMEMBERED, None),
+            sessions: BoundedCache::new(SESSIONS_REMEMBERED, None),
+            identities: Mutex::new(BTreeMap::from([(
+                own,
+                identities.into_iter().map(Identity::of).collect(),
+            )])),
+            unproven: Mutex::default(),
+            owners: Mutex::default(),
+            founders: Mutex::default(),
+            own,
+            records: BoundedCache::new(RECORDS_REMEMBERED, None),
+            checkpoints: Checkpoints::at(None),
+            rotated_after_expiry: BoundedCache::new(RECORDS_REMEMBERED, None),
+            earlier_keys: BoundedCache::new(KEY_PAGES_REMEMBERED, None),
+        }
+    }
+}
+
+/// Rejects an answer unless `holds`. `what` describes the answer that is rejected.
+fn ensure(holds: bool, what: &str) -> Result<(), ClientError> {
+    if holds { Ok(()) } else { Err(ClientError::tampered(what)) }
+}
+
+fn wrong_answer() -> ClientError {
+    ClientError::tampered("an answer to a different query")
+}
+
+fn inode_id(bytes: &[u8]) -> Result<InodeId, ClientError> {
+    InodeId::try_from(bytes).map_err(|_| ClientError::tampered("a malformed inode id"))
+}

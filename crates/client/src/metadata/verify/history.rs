@@ -1,0 +1,292 @@
+//! Answers about the past: what a name has held, the versions of a file, the trash, and revisions by time.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use coffer_model::id::{InodeId, NameTag};
+use coffer_model::name::RemotePath;
+use coffer_model::object::{EntryState, HeadLeaf};
+use coffer_model::time::LogTime;
+use coffer_proto::v1 as pb;
+use coffer_proto::v1::answer::Answer;
+use coffer_proto::v1::query::Query;
+
+use super::entry::{Context, withheld_key};
+use super::proofs::Proven;
+use super::query::Reading;
+use super::{Checked, Vault, ensure, id_bytes, inode_id, wrong_answer};
+use crate::history::trash::TrashItem;
+use crate::history::versions::{Gone, How, PERIODS_MAX};
+use crate::metadata::inode::{Directory, Found, Secret};
+use crate::namespace::resolve::nothing;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// A period for which a name held one file or directory.
+pub(crate) struct Held {
+    pub(crate) parent: Arc<Directory>,
+    pub(crate) found: Found,
+    /// The log position and time at which it began.
+    pub(crate) began: u64,
+    pub(crate) since: LogTime,
+    /// The log position at which it ended, and how.
+    pub(crate) ended: Option<(u64, Gone)>,
+}
+
+/// The revisions that a server names for a time. Unsigned.
+pub(crate) struct Revisions {
+    pub(crate) then: u64,
+    pub(crate) now: u64,
+    /// The first that can be read; 0 while the cluster keeps no history.
+    pub(crate) first: u64,
+}
+
+/// Where a listing of the trash continues: the time and inode of its last row.
+type TrashCursor = (u64, InodeId);
+
+impl Session {
+    pub(crate) async fn revisions_at(&self, time_ms: u64) -> Result<Revisions, ClientError> {
+        let mut reading = self.questions().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
+        let Some(Answer::Moment(answer)) = reading.answers.pop() else {
+            return Err(wrong_answer());
+        };
+        let now = reading.revision;
+        Ok(Revisions { then: answer.revision.min(now), now, first: answer.history_since })
+    }
+
+    /// What a name has held, newest first, back to the log position `from`.
+    pub(crate) async fn held(
+        &self,
+        directory: &Arc<Directory>,
+        tag: NameTag,
+        from: u64,
+    ) -> Result<Vec<Held>, ClientError> {
+        let (mut all, mut before, mut directory) =
+            (Vec::<Held>::new(), None, Arc::clone(directory));
+        loop {
+            let query = Query::Holdings(pb::HoldingsQuery {
+                directory: id_bytes(directory.inode),
+                tag: tag.as_bytes().to_vec().into(),
+                before: before.take(),
+                limit: 0,
+            });
+            let mut reading = self.questions().ask(query).await?;
+            let Some(Answer::Holdings(answer)) = reading.answers.pop() else {
+                return Err(wrong_answer());
+            };
+            let context = Context {
+                tag: Some(tag),
+                past: Some(0),
+                ..self.context(&reading.proven, reading.revision, nothing())
+            };
+            for holding in &answer.holdings {
+                let newer = all.last().map(|newer| newer.began);
+                let (held, place) = match self
+                    .open_holding(&directory, holding, context, newer)
+                    .await
+                {
+                    Err(error) => {
+                        directory = Box::pin(self.reopen(&directory, error)).await?;
+                        self.open_holding(&directory, holding, context, newer)
+                            .await
+                            .map_err(withheld_key)?
+                    }
+                    Ok((held, _))
+                        if self.reopen_for_share(&mut directory, &held.found, context).await? =>
+                    {
+                        self.open_holding(&directory, holding, context, newer).await?
+                    }
+                    held => held?,
+                };
+                if newer.is_some_and(|newer| newer < held.began) {
+                    return Err(ClientError::tampered("a history out of order"));
+                }
+                before = Some(place);
+                all.push(held);
+                if place.sequence <= from || all.len() >= PERIODS_MAX {
+                    return Ok(all);
+                }
+            }
+            if !answer.more || before.is_none() {
+                return Ok(all);
+            }
+        }
+    }
+
+    async fn open_holding(
+        &self,
+        directory: &Arc<Directory>,
+        holding: &pb::Holding,
+        context: Context<'_>,
+        newer: Option<u64>,
+    ) -> Result<(Held, pb::OpPlace), ClientError> {
+        let (proven, entry) = (context.proven, holding.entry.as_ref().ok_or_else(wrong_answer)?);
+        let found = self.connection().open_found(directory, entry, context).await?;
+        // If its key was rotated, the name got the inode by an earlier op.
+        let first = holding.first.as_ref().or(entry.entry.as_ref()).ok_or_else(wrong_answer)?;
+        let (_, began) = self.connection().verifier.change_of_name(
+            proven,
+            first,
+            found.key,
+            &directory.vault,
+        )?;
+        let is_start = (began.leaf.inode, &began.leaf.state, began.leaf.adopted_at)
+            == (found.inode(), &found.entry.state, found.entry.adopted_at);
+        ensure(is_start, "a history that begins with an unrelated change")?;
+        ensure(holding.ended.is_some() || newer.is_none(), "a name that holds two files at once")?;
+        let mut ended = None;
+        if let Some(leaf) = &holding.ended {
+            let (end, gone) =
+                self.ending(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
+            // Of a name that was replaced before history was kept, only the beginning is known.
+            let is_unknown =
+                gone.how == How::Replaced && proven.place(leaf)? == proven.place(first)?;
+            ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), gone));
+        }
+        let since = proven.time(first, holding.began_ms)?;
+        Ok((
+            Held { parent: Arc::clone(directory), found, began: began.sequence, since, ended },
+            proven.place(first)?,
+        ))
+    }
+
+    /// Verifies the op that took the name from `found`, whose directory is in `vault`.
+    fn ending(
+        &self,
+        proven: &Proven,
+        (leaf, time_ms): (&pb::ProvenLeaf, u64),
+        found: &Found,
+        vault: &Vault,
+    ) -> Result<(u64, Gone), ClientError> {
+        let (previous, next) =
+            self.connection().verifier.change_of_name(proven, leaf, found.key, vault)?;
+        // In a row from before history was kept, one op stands for both ends.
+        let is_migrated = next.hash == found.hash;
+        ensure(
+            previous == Some(found.hash) || is_migrated,
+            "a part of a name's history is withheld",
+        )?;
+        let how = match next.leaf.state {
+            EntryState::Deleted => How::Removed,
+            EntryState::Moved { .. } => How::Moved,
+            EntryState::Live => How::Replaced,
+        };
+        let at = if is_migrated {
+            LogTime::from_unix_ms(time_ms)
+        } else {
+            proven.time(leaf, time_ms)?
+        };
+        Ok((next.sequence, Gone { how, at, by: next.author }))
+    }
+
+    /// One page of a file's versions with their commit times, newest first. Those after the revision `until` are left out: the
+    /// file may have left `vault` then.
+    pub(crate) async fn heads(
+        &self,
+        inode: InodeId,
+        vault: &Vault,
+        until: Option<u64>,
+        (page_size, page_token): (u32, String),
+    ) -> Result<(Vec<(Checked<HeadLeaf>, LogTime)>, String), ClientError> {
+        let connection = self.connection();
+        let min_revision = connection.seen.revision();
+        let is_current = page_token.is_empty() && until.is_none();
+        let request =
+            pb::ListVersionsRequest { inode: id_bytes(inode), page_size, page_token, min_revision };
+        let answer = connection.transport.list_versions(&connection.credentials, request).await;
+        let answer = answer.map_err(|status| ClientError::of_status(&status))?;
+        let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
+        connection.admit_revision(answer.revision, min_revision, &answer.position).await?;
+        proven.check_before(answer.revision)?;
+        connection.admit_authors(&proven.ops).await?;
+        let mut heads: Vec<(Checked<HeadLeaf>, LogTime)> = Vec::new();
+        for version in &answer.versions {
+            let leaf = version.head.as_ref().ok_or_else(wrong_answer)?;
+            if proven.sequence(leaf)? >= until.unwrap_or(u64::MAX) {
+                continue;
+            }
+            let head = connection.verifier.head(&proven, leaf, inode, vault)?;
+            match heads.last() {
+                Some((newer, _)) if newer.leaf.version <= head.leaf.version => {
+                    return Err(ClientError::tampered("versions out of order"));
+                }
+                None if is_current => {
+                    connection.seen.check_head(inode, head.leaf.version, answer.revision)?
+                }
+                _ => {}
+            }
+            heads.push((head, proven.time(leaf, version.log_time_ms)?));
+        }
+        let is_complete = heads.last().is_some_and(|(oldest, _)| oldest.leaf.version == 1);
+        Ok((heads, if is_complete { String::new() } else { answer.next_page_token }))
+    }
+
+    /// One page of the trash below `directory`, which is at `path`.
+    pub(crate) async fn trashed(
+        &self,
+        (path, mut directory): (&RemotePath, Arc<Directory>),
+        replaced: bool,
+        (limit, after): (u32, Option<TrashCursor>),
+    ) -> Result<(Vec<TrashItem>, Option<TrashCursor>), ClientError> {
+        let start = after;
+        let after =
+            after.map(|(since_ms, inode)| pb::TrashPlace { since_ms, inode: id_bytes(inode) });
+        let query = Query::Trash(pb::TrashQuery {
+            directory: id_bytes(directory.inode),
+            after,
+            limit,
+            replaced,
+        });
+        let mut reading = self.questions().ask(query).await?;
+        let Some(Answer::Trash(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let mut items = Vec::with_capacity(answer.items.len());
+        for item in &answer.items {
+            let open = |directory| {
+                self.open_trashed((path, directory), item, &reading, answer.retention_ms)
+            };
+            items.extend(match open(Arc::clone(&directory)).await {
+                Err(error) => {
+                    directory = Box::pin(self.reopen(&directory, error)).await?;
+                    open(Arc::clone(&directory)).await.map_err(withheld_key)?
+                }
+                item => item?,
+            });
+        }
+        let next =
+            answer.next.map(|next| inode_id(&next.inode).map(|inode| (next.since_ms, inode)));
+        let next = next.transpose()?;
+        ensure(advances(start, &items, next), "a page of the trash that repeats rows")?;
+        Ok((items, next))
+    }
+
+    /// None for a row inside a restricted folder that the user cannot open.
+    async fn open_trashed(
+        &self,
+        (path, directory): (&RemotePath, Arc<Directory>),
+        item: &pb::Trashed,
+        reading: &Reading,
+        retention_ms: u64,
+    ) -> Result<Option<TrashItem>, ClientError> {
+        let root = (directory.inode, path.clone(), Secret::Directory(directory));
+        let traced = self.follow_steps(root, &item.steps, reading).await?;
+        if traced.inodes.len() <= item.steps.len() {
+            return Ok(None);
+        }
+        let ((parent, found), ended) =
+            traced.entry.zip(item.ended.as_ref()).ok_or_else(wrong_answer)?;
+        let (revision, Gone { how, at, by }) =
+            self.ending(&reading.proven, (ended, item.since_ms), &found, &parent.vault)?;
+        let (stat, kept_until) = (self.describe(&found)?, at.plus_ms(retention_ms));
+        let how = if how == How::Replaced { how } else { How::Removed };
+        Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
+    }
+}
+
+/// Whether the rows of a page are in order between its two cursors: newest first, then by inode.
+fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashCursor>) -> bool {
+    let order = |(since_ms, inode): TrashCursor| (Reverse(since_ms), inode);
+    let rows = items.iter().filter_map(|item| Some((item.deleted.unix_ms(), item.stat.inode?)));
+    // The cursor is the last row, or a later one that the server has left out.
+    let next = next.filter(|next| rows.clone().next_back() != Some(*next));
+    start.into_iter().chain(rows).chain(next).map(order).is_sorted_by(|one, other| one < other)
+}

@@ -1,0 +1,347 @@
+//! Who signed an op: sessions, the identities that vouch for them, and the records of users and groups.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use coffer_model::bundle::{Author, NOT_AFTER_MS_MAX, OpProof, ProvenOp};
+use coffer_model::id::{ClusterId, InodeId, PrincipalId};
+use coffer_model::name::UserName;
+use coffer_model::object::{GroupLeaf, Leaf, Object, SessionLeaf, UserLeaf};
+use coffer_model::op::{Change, Op, renewal_bytes};
+use coffer_model::session::{Certificate, CertificateHash};
+use coffer_model::signing::{Domain, PublicKey};
+use coffer_model::time::LogTime;
+use coffer_proto::v1 as pb;
+
+use super::proofs::{Proven, earliest};
+use super::{Checked, Principal, Verifier};
+use crate::types::error::ClientError;
+
+/// A key that signs for a user, or did.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Identity {
+    pub(crate) key: PublicKey,
+    /// When another one took its place; none for the present one, and where that was not asked for.
+    until: Option<LogTime>,
+}
+
+impl Identity {
+    /// The present one, as far as is known.
+    pub(crate) const fn of(key: PublicKey) -> Self {
+        Self { key, until: None }
+    }
+
+    /// Whether it signed for its user at a time.
+    fn counts_at(&self, time: LogTime) -> bool {
+        self.until.is_none_or(|until| time <= until)
+    }
+}
+
+impl Verifier {
+    /// The session that signed an op, unless it is verified already.
+    pub(super) fn unknown_session(&self, op: &ProvenOp) -> Option<CertificateHash> {
+        match op.header.author {
+            Author::Session(hash) if self.sessions.get(&hash).is_none() => Some(hash),
+            Author::Session(_) | Author::Identity => None,
+        }
+    }
+
+    /// Takes up a session: its certificate must be signed by the identity of a known user.
+    pub(crate) fn admit_session(
+        &self,
+        hash: CertificateHash,
+        proven: &Proven,
+        leaf: &pb::ProvenLeaf,
+    ) -> Result<(), ClientError> {
+        let refused = |why: &str| ClientError::tampered(format!("a session: {why}"));
+        let op = proven.op(leaf)?;
+        let Leaf::Session(SessionLeaf { certificate, .. }) = op.leaf(&Object::Session(hash))?.leaf
+        else {
+            return Err(refused("another object"));
+        };
+        let content = &certificate.certificate;
+        if content.hash() != hash
+            || content.cluster != self.cluster
+            || content.suite != coffer_model::SUITE
+        {
+            return Err(refused("another certificate"));
+        }
+        let identities = self.identities(content.principal);
+        if identities.is_empty() {
+            return Err(refused("of an unknown user"));
+        }
+        let vouches = |identity: &Identity| {
+            identity.counts_at(content.issued) && certificate.verify(&identity.key).is_ok()
+        };
+        let Some(Identity { key: identity, .. }) = identities.into_iter().find(vouches) else {
+            self.unproven().insert(content.principal);
+            return Err(refused("not vouched for by its user"));
+        };
+        let logged_well = match &op.op {
+            Op::OpenSession { .. } => {
+                op.header.author == Author::Identity
+                    && op.header.key == identity
+                    && op.header.principal == content.principal
+            }
+            // Whoever closed it, the certificate itself is still what the identity signed.
+            Op::CloseSession { .. } => true,
+            _ => false,
+        };
+        if !logged_well {
+            return Err(refused("not opened by its user"));
+        }
+        self.sessions.insert(hash, Arc::new(certificate.certificate));
+        Ok(())
+    }
+
+    /// Takes up the own session, whose certificate was made here.
+    pub(crate) fn trust_session(&self, certificate: &Certificate) {
+        self.sessions.insert(certificate.hash(), Arc::new(certificate.clone()));
+    }
+
+    /// Takes up a user or group whose record was checked, and whose name stands for the identity that it had before.
+    pub(crate) fn admit_principal(&self, met: &Principal) -> Result<(), ClientError> {
+        self.admit_identities(met.id, met.identities.clone())?;
+        self.admit_owner(met.home, met.id)
+    }
+
+    fn admit_owner(&self, home: InodeId, owner: PrincipalId) -> Result<(), ClientError> {
+        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        if *owners.entry(home).or_insert(owner) == owner {
+            return Ok(());
+        }
+        Err(ClientError::tampered("a home that belongs to two users"))
+    }
+
+    /// Whether it is known which home belongs to somebody.
+    pub(crate) fn knows_owner(&self, owner: PrincipalId) -> bool {
+        let owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        owners.values().any(|it| *it == owner)
+    }
+
+    /// Who made a group; nobody for a user.
+    pub(crate) fn founder(&self, group: PrincipalId) -> Option<PrincipalId> {
+        let founders = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
+        founders.get(&group).copied()
+    }
+
+    /// Takes up a group, so that what its founder has signed can be checked. Lists name the hash of the same record.
+    pub(crate) fn meet_group(
+        &self,
+        proven: &Proven,
+        leaf: &pb::ProvenLeaf,
+        name: &UserName,
+        check: impl FnOnce(PrincipalId, PublicKey) -> Result<(), ClientError>,
+    ) -> Result<(), ClientError> {
+        let (group, identity) = group_of(proven.op(leaf)?, name)?;
+        check(group.principal, identity)?;
+        self.admit_identity(group.principal, identity)?;
+        self.admit_identity(group.founder, group.founder_identity)?;
+        self.admit_owner(group.home, group.principal)?;
+        let mut founders = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
+        founders.insert(group.principal, group.founder);
+        Ok(())
+    }
+
+    /// The record of a group, signed by who made it, with its hash.
+    pub(crate) fn group(
+        &self,
+        proven: &Proven,
+        leaf: &pb::ProvenLeaf,
+        name: &UserName,
+    ) -> Result<(GroupLeaf, PublicKey), ClientError> {
+        let op = proven.op(leaf)?;
+        let (group, identity) = group_of(op, name)?;
+        self.check_author(op)?;
+        if op.header.principal != group.founder {
+            return Err(ClientError::tampered("a group that somebody else has signed"));
+        }
+        Ok((group, identity))
+    }
+
+    /// The own home.
+    pub(crate) fn admit_home(&self, home: InodeId) {
+        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        owners.insert(home, self.own);
+    }
+
+    /// Takes up the identity of somebody who was met, or is on a list.
+    pub(crate) fn admit_identity(
+        &self,
+        principal: PrincipalId,
+        identity: PublicKey,
+    ) -> Result<(), ClientError> {
+        let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = identities.entry(principal).or_insert_with(|| vec![Identity::of(identity)]);
+        if known.iter().any(|known| known.key == identity) {
+            return Ok(());
+        }
+        self.unproven().insert(principal);
+        Err(ClientError::tampered(format!("the user {principal} has two identities")))
+    }
+
+    /// Takes up all identities of a user, each of which has signed for the next one. Those known so far must be among them.
+    pub(crate) fn admit_identities(
+        &self,
+        principal: PrincipalId,
+        all: Vec<Identity>,
+    ) -> Result<(), ClientError> {
+        let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = identities.entry(principal).or_default();
+        if !known.iter().all(|known| all.iter().any(|it| it.key == known.key)) {
+            return Err(ClientError::tampered(format!("the user {principal} has two identities")));
+        }
+        *known = all;
+        Ok(())
+    }
+
+    /// Takes up the identities of users who are on a list and have renewed their keys.
+    pub(crate) fn admit_renewals(
+        &self,
+        proven: &Proven,
+        renewals: &[pb::ProvenLeaf],
+    ) -> Result<(), ClientError> {
+        for (principal, identities) in self.renewed(proven, renewals)? {
+            self.admit_identities(principal, identities)?;
+        }
+        Ok(())
+    }
+
+    /// All identities of users by the records of their renewals, the oldest first.
+    fn renewed(
+        &self,
+        proven: &Proven,
+        renewals: &[pb::ProvenLeaf],
+    ) -> Result<BTreeMap<PrincipalId, Vec<Identity>>, ClientError> {
+        let mut all: BTreeMap<PrincipalId, Vec<Identity>> = BTreeMap::new();
+        for renewal in renewals {
+            let op = proven.op(renewal)?;
+            let Op::RenewUser { user: Change { key: name, .. }, .. } = &op.op else {
+                return Err(ClientError::tampered("new keys that are none"));
+            };
+            let user = user_of(op, &self.cluster, name)?.leaf;
+            let (former, until) = (op.header.key, Some(op.header.not_after));
+            let identities = all.entry(user.principal).or_default();
+            match identities.last_mut() {
+                Some(last) if last.key == former => last.until = until,
+                Some(_) => {
+                    return Err(ClientError::tampered("identities that do not follow each other"));
+                }
+                None => identities.push(Identity { key: former, until }),
+            }
+            identities.push(Identity::of(user.identity));
+        }
+        Ok(all)
+    }
+
+    fn unproven(&self) -> MutexGuard<'_, BTreeSet<PrincipalId>> {
+        self.unproven.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Users whose identities have to be asked for, before something is refused that names one.
+    pub(crate) fn take_unproven(&self) -> BTreeSet<PrincipalId> {
+        std::mem::take(&mut *self.unproven())
+    }
+
+    /// A user record: set by the user's own identity, under the user's name. With it all identities of the user, the present
+    /// one last.
+    pub(crate) fn user(
+        &self,
+        proven: &Proven,
+        leaf: &pb::ProvenLeaf,
+        name: &UserName,
+        renewals: &[pb::ProvenLeaf],
+    ) -> Result<(UserLeaf, Vec<Identity>), ClientError> {
+        let user = user_of(proven.op(leaf)?, &self.cluster, name)?.leaf;
+        let mut renewed = self.renewed(proven, renewals)?;
+        let identities = renewed.remove(&user.principal);
+        let identities = identities.unwrap_or_else(|| vec![Identity::of(user.identity)]);
+        if identities.last().is_none_or(|last| last.key != user.identity) {
+            return Err(ClientError::tampered("a renewal of keys is withheld"));
+        }
+        Ok((user, identities))
+    }
+
+    /// Whether the key of a header is its principal's.
+    pub(super) fn check_author(&self, op: &ProvenOp) -> Result<(), ClientError> {
+        let refused = |why: &str| ClientError::tampered(format!("an op's author: {why}"));
+        let header = &op.header;
+        let by_identity = op.op.is_signed_by_identity();
+        match header.author {
+            Author::Identity => {
+                if !by_identity {
+                    return Err(refused("an identity signs no such op"));
+                }
+                let signs = |identity: &Identity| {
+                    identity.key == header.key && identity.counts_at(earliest(op))
+                };
+                if !self.identities(header.principal).iter().any(signs) {
+                    return Err(refused("another identity"));
+                }
+            }
+            Author::Session(hash) => {
+                let certificate =
+                    self.sessions.get(&hash).ok_or_else(|| refused("unknown session"))?;
+                if by_identity
+                    || certificate.principal != header.principal
+                    || certificate.key != header.key
+                {
+                    return Err(refused("another session's key"));
+                }
+                // It was applied before the session ended, so its not-after cannot be much later.
+                if header.not_after > certificate.expires.plus_ms(NOT_AFTER_MS_MAX) {
+                    return Err(refused("signed after the end of its session"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn identities(&self, principal: PrincipalId) -> Vec<Identity> {
+        let identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        identities.get(&principal).cloned().unwrap_or_default()
+    }
+}
+
+/// The user record of a login's answer: set by the user's own identity, under the user's name.
+pub(crate) fn user_record(
+    proof: &OpProof,
+    cluster: &ClusterId,
+    name: &UserName,
+) -> Result<Checked<UserLeaf>, ClientError> {
+    user_of(&proof.verify(cluster, |_, _| false)?.into_inner(), cluster, name)
+}
+
+fn group_of(op: &ProvenOp, name: &UserName) -> Result<(GroupLeaf, PublicKey), ClientError> {
+    let found = op.leaf(&Object::Group(name.clone()))?;
+    match found.leaf {
+        Leaf::Group(group) => Ok((group, found.hash.as_identity())),
+        _ => Err(ClientError::tampered("another object than a group")),
+    }
+}
+
+fn user_of(
+    op: &ProvenOp,
+    cluster: &ClusterId,
+    name: &UserName,
+) -> Result<Checked<UserLeaf>, ClientError> {
+    let refused = |why: &str| ClientError::tampered(format!("the user record: {why}"));
+    let found = op.leaf(&Object::User(name.clone()))?;
+    let Leaf::User(user) = found.leaf else { return Err(refused("another object")) };
+    // Of new keys, the former identity signs the op, and the new one the record.
+    let is_signed = match &op.op {
+        Op::RenewUser { consent, .. } => {
+            let bytes = renewal_bytes(&op.header.key, &user);
+            user.identity.verify(Domain::Renewal, cluster, &bytes, consent).is_ok()
+        }
+        _ => op.header.key == user.identity,
+    };
+    let by_itself =
+        is_signed && op.header.author == Author::Identity && op.header.principal == user.principal;
+    if !by_itself {
+        return Err(refused("not signed by the identity it names"));
+    }
+    let author = user.principal;
+    Ok(Checked { leaf: user, hash: found.hash, payload: Bytes::new(), author, sequence: 0 })
+}

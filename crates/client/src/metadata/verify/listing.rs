@@ -1,0 +1,256 @@
+//! A directory listing, page by page: all pages are of one revision, and names come in order.
+
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use bytes::Bytes;
+use coffer_model::id::NameTag;
+use coffer_proto::v1 as pb;
+use tokio_util::task::AbortOnDropHandle;
+use tonic::Status;
+
+use super::id_bytes;
+use crate::metadata::inode::{Directory, Found};
+use crate::session::Session;
+use crate::types::error::{ClientError, is_snapshot_gone};
+
+/// How often a listing restarts because its snapshot is gone.
+pub(crate) const LIST_ATTEMPTS: u32 = 5;
+
+/// A directory that is being listed, page by page, in the order of the tags.
+pub(crate) struct Listing {
+    directory: Arc<Directory>,
+    want: pb::Want,
+    deleted: bool,
+    page_size: u32,
+    page_token: String,
+    revision: Option<u64>,
+    last: Option<NameTag>,
+    /// Names up to this one were given out before the listing began anew.
+    given: Option<NameTag>,
+    pub(crate) ended: bool,
+    /// Whether the next page is asked for while this one is looked at.
+    pub(crate) looks_ahead: bool,
+    ahead: Option<AbortOnDropHandle<Result<pb::ListResponse, Status>>>,
+    /// Whether digests are asked for.
+    pub(crate) digests: bool,
+}
+
+/// From where a page of a listing is asked for. Callers hold it between pages, and may go on at a gateway of another release.
+#[derive(Clone, Debug, Default, BorshSerialize, BorshDeserialize)]
+pub(crate) struct Position {
+    /// Of the first page; 0 before it.
+    revision: u64,
+    last: Option<NameTag>,
+    page_token: String,
+}
+
+/// Why a listing stopped.
+pub(crate) enum ListStop {
+    /// Its snapshot is gone; it has to begin anew.
+    SnapshotGone,
+    /// Anything else.
+    Failed(ClientError),
+}
+
+impl From<ClientError> for ListStop {
+    fn from(error: ClientError) -> Self {
+        Self::Failed(error)
+    }
+}
+
+impl From<ListStop> for ClientError {
+    fn from(stop: ListStop) -> Self {
+        match stop {
+            ListStop::SnapshotGone => {
+                Self::Unavailable { detail: "the listing was interrupted too often".to_owned() }
+            }
+            ListStop::Failed(error) => error,
+        }
+    }
+}
+
+impl Listing {
+    pub(crate) fn of(
+        directory: Arc<Directory>,
+        want: pb::Want,
+        deleted: bool,
+        page_size: u32,
+    ) -> Self {
+        Self {
+            directory,
+            want,
+            deleted,
+            page_size,
+            page_token: String::new(),
+            revision: None,
+            last: None,
+            given: None,
+            ended: false,
+            looks_ahead: false,
+            ahead: None,
+            digests: false,
+        }
+    }
+
+    /// Where the next page begins.
+    pub(crate) fn position(&self) -> Position {
+        let Self { revision, last, page_token, .. } = self;
+        let revision = revision.unwrap_or_default();
+        Position { revision, last: *last, page_token: page_token.clone() }
+    }
+
+    /// Goes on where an earlier listing of the same directory was, without the names up to `given`.
+    pub(crate) fn resume(&mut self, position: Position, given: Option<NameTag>) {
+        let Position { revision, last, page_token } = position;
+        self.revision = Some(revision).filter(|revision| *revision > 0);
+        (self.last, self.page_token) = (last, page_token);
+        self.given = given;
+    }
+
+    /// Begins again, with a new snapshot.
+    pub(crate) fn begin_anew(&mut self) {
+        (self.revision, self.last, self.given, self.ended) = (None, None, None, false);
+        self.page_token.clear();
+        self.ahead = None;
+    }
+
+    /// As [`Self::next_page`], but begins anew by itself and leaves out what was given out before: for
+    /// those who need every name once, and no single snapshot.
+    pub(crate) async fn next_page_of_any(
+        &mut self,
+        session: &Session,
+    ) -> Result<Option<Vec<Found>>, ClientError> {
+        for _ in 0..LIST_ATTEMPTS {
+            match self.next_page(session).await {
+                Err(ListStop::SnapshotGone) => {
+                    let given = self.given.max(self.last);
+                    self.begin_anew();
+                    self.given = given;
+                }
+                page => {
+                    let mut page = page?;
+                    if let Some(page) = &mut page {
+                        page.retain(|found| !found.has_messages());
+                    }
+                    return Ok(page);
+                }
+            }
+        }
+        Err(ListStop::SnapshotGone.into())
+    }
+
+    /// The next page; none at the end.
+    pub(crate) async fn next_page(
+        &mut self,
+        session: &Session,
+    ) -> Result<Option<Vec<Found>>, ListStop> {
+        let Some(answer) = self.next_answer(session).await? else { return Ok(None) };
+        let connection = session.connection();
+        let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
+        proven.check_before(answer.revision)?;
+        connection.admit_authors(&proven.ops).await?;
+        let context = session.context(&proven, answer.revision, self.want);
+        let mut page = Vec::with_capacity(answer.entries.len());
+        for entry in answer.entries {
+            let found = session.open_entry(&mut self.directory, &entry, context).await?;
+            if self.last.is_some_and(|last| found.key.tag <= last) {
+                return Err(ClientError::tampered("a listing out of order").into());
+            }
+            self.last = Some(found.key.tag);
+            if !found.is_live() && !self.deleted {
+                return Err(ClientError::tampered("a removed name in a listing").into());
+            }
+            if self.given.is_none_or(|given| found.key.tag > given) {
+                page.push(found);
+            }
+        }
+        Ok(Some(page))
+    }
+
+    /// Which names have which leaves, and at which revision; no digests if the server does not give them.
+    pub(crate) async fn next_digests(
+        &mut self,
+        session: &Session,
+    ) -> Result<Option<(Option<Vec<(NameTag, Bytes)>>, u64)>, ListStop> {
+        let Some(answer) = self.next_answer(session).await? else { return Ok(None) };
+        if !answer.entries.is_empty() {
+            return Ok(Some((None, answer.revision)));
+        }
+        let mut digests = Vec::with_capacity(answer.digests.len());
+        for pb::Digest { tag, leaves } in answer.digests {
+            let tag = NameTag::try_from(&tag[..])
+                .map_err(|_| ClientError::tampered("a name tag of another length"))?;
+            if self.last.is_some_and(|last| tag <= last) {
+                return Err(ClientError::tampered("a listing out of order").into());
+            }
+            self.last = Some(tag);
+            digests.push((tag, leaves));
+        }
+        Ok(Some((Some(digests), answer.revision)))
+    }
+
+    /// The next answer, which is of the revision of the first; none at the end.
+    async fn next_answer(
+        &mut self,
+        session: &Session,
+    ) -> Result<Option<pb::ListResponse>, ListStop> {
+        if self.ended {
+            return Ok(None);
+        }
+        let connection = session.connection();
+        // Later pages are of the revision of the first, whatever was seen meanwhile.
+        let min_revision = self.revision.unwrap_or_else(|| connection.seen.revision());
+        let answered = match self.ahead.take() {
+            Some(ahead) => ahead.await.map_err(|_| ClientError::Stopped)?,
+            None => {
+                connection
+                    .transport
+                    .list(&connection.credentials, self.request(session.at(), min_revision))
+                    .await
+            }
+        };
+        let mut answer = match answered {
+            Ok(answer) => answer,
+            Err(status) if is_snapshot_gone(&status) => return Err(ListStop::SnapshotGone),
+            Err(status) => return Err(ClientError::of_status(&status).into()),
+        };
+        if answer.at != session.at() {
+            return Err(ClientError::OtherRelease.into());
+        }
+        match self.revision {
+            Some(first) if answer.revision != first => {
+                return Err(ClientError::tampered("pages of different revisions").into());
+            }
+            Some(_) => {}
+            None => {
+                connection.admit_revision(answer.revision, min_revision, &answer.position).await?;
+            }
+        }
+        self.revision = Some(answer.revision);
+        self.page_token = std::mem::take(&mut answer.next_page_token);
+        self.ended = self.page_token.is_empty();
+        if self.looks_ahead && !self.ended {
+            let (connection, request) =
+                (Arc::clone(connection), self.request(session.at(), answer.revision));
+            self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(async move {
+                connection.transport.list(&connection.credentials, request).await
+            })));
+        }
+        Ok(Some(answer))
+    }
+
+    fn request(&self, at: u64, min_revision: u64) -> pb::ListRequest {
+        pb::ListRequest {
+            directory: id_bytes(self.directory.inode),
+            page_size: self.page_size,
+            page_token: self.page_token.clone(),
+            min_revision,
+            want: Some(self.want),
+            deleted: self.deleted,
+            digests: self.digests,
+            at,
+            after: self.given.map(|tag| Bytes::copy_from_slice(tag.as_bytes())).unwrap_or_default(),
+        }
+    }
+}

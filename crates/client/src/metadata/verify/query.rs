@@ -1,0 +1,187 @@
+//! Questions to the directory, with answers that are verified before anybody sees them.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coffer_model::encoding::encode;
+use coffer_model::id::{InodeId, NameTag};
+use coffer_model::object::Object;
+
+use coffer_proto::v1::answer::Answer;
+use coffer_proto::v1::query::Query;
+use coffer_proto::{QUERIES_PER_READ, v1 as pb};
+use futures_util::future::join_all;
+
+use super::proofs::Proven;
+use super::wrong_answer;
+use crate::metadata::connection::Connection;
+use crate::types::error::ClientError;
+use crate::util::batch::{Batcher, Limits, Weight};
+
+/// Answers whose authors are known; each leaf is checked as it is taken.
+pub(crate) struct Reading {
+    pub(crate) proven: Arc<Proven>,
+    pub(crate) answers: Vec<Answer>,
+    pub(crate) revision: u64,
+}
+
+impl Reading {
+    /// The only answer, if it is one about an object.
+    pub(crate) fn into_object(
+        mut self,
+    ) -> Result<(Arc<Proven>, Option<pb::ProvenLeaf>), ClientError> {
+        match (self.answers.pop(), self.answers.is_empty()) {
+            (Some(Answer::Object(answer)), true) => Ok((self.proven, answer.leaf)),
+            _ => Err(wrong_answer()),
+        }
+    }
+}
+
+/// What one question is taken to weigh, with its answer: some leaves, their proofs and inline content.
+const QUESTION_BYTES: usize = 8 << 10;
+/// What a slot weighs, of those that are asked for.
+const SLOT_BYTES: usize = 128;
+/// Together with what stands around it an answer has to fit into a message.
+const QUESTIONS_BYTES_MAX: usize = 2 << 20;
+/// With a call under way, the next one waits until it would carry so many questions.
+const EAGER_QUESTIONS: usize = 16;
+/// Calls with questions under way.
+const CALLS_MAX: usize = 4;
+
+/// Single questions of everybody who uses a session, gathered: to ask for sixteen things at once costs little
+/// more than to ask for one.
+pub(crate) struct Questions(Batcher<Query, Reading>);
+
+impl Questions {
+    pub(crate) fn start(connection: &Arc<Connection>) -> Self {
+        let limits = Limits {
+            items_max: QUERIES_PER_READ,
+            bytes_max: QUESTIONS_BYTES_MAX,
+            eager_bytes: EAGER_QUESTIONS * QUESTION_BYTES,
+            calls_max: CALLS_MAX,
+        };
+        let connection = Arc::clone(connection);
+        Self(Batcher::start(limits, move |_, queries| {
+            let connection = Arc::clone(&connection);
+            async move { answer_each(&connection, queries).await }
+        }))
+    }
+
+    /// Answers one question.
+    pub(super) async fn ask(&self, query: Query) -> Result<Reading, ClientError> {
+        let weight = Weight { group: Bytes::new(), bytes: weight_of(&query) };
+        self.0.answer(weight, query).await
+    }
+}
+
+fn weight_of(query: &Query) -> usize {
+    let slots = match query {
+        Query::Walk(pb::WalkQuery { want: Some(want), .. }) => {
+            want.to_slot.saturating_sub(want.from_slot)
+        }
+        // A path has several entries, with their vaults.
+        Query::Path(_) => return 4 * QUESTION_BYTES,
+        Query::Content(content) => content.to_slot.saturating_sub(content.from_slot),
+        Query::Walk(_)
+        | Query::Object(_)
+        | Query::Moment(_)
+        | Query::Holdings(_)
+        | Query::Trash(_)
+        | Query::Request(_)
+        | Query::Whereabouts(_)
+        | Query::Vaults(_)
+        | Query::Shared(_)
+        | Query::Record(_)
+        | Query::VaultsBelow(_)
+        | Query::EarlierKeys(_)
+        | Query::User(_) => 0,
+    };
+    let slots = usize::try_from(slots).unwrap_or(usize::MAX);
+    QUESTION_BYTES.saturating_add(slots.saturating_mul(SLOT_BYTES))
+}
+
+async fn answer_each(
+    connection: &Connection,
+    queries: Vec<Query>,
+) -> Result<Vec<Result<Reading, ClientError>>, ClientError> {
+    match connection.read(queries.clone()).await {
+        Ok(Reading { proven, answers, revision }) => Ok(answers
+            .into_iter()
+            .map(|answer| {
+                Ok(Reading { proven: Arc::clone(&proven), answers: vec![answer], revision })
+            })
+            .collect()),
+        // It may be about one of them only, and must not stand for the others. What is not there now is not
+        // there for each of them either; to ask again would only double the wait.
+        Err(error) if queries.len() > 1 && !error.is_temporary() => {
+            let alone = queries.into_iter().map(|query| connection.read(vec![query]));
+            Ok(join_all(alone).await)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+impl Connection {
+    /// Answers several questions at one revision.
+    pub(crate) async fn read(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
+        let reading = self.ask(queries).await?;
+        self.admit_authors(&reading.proven.ops).await?;
+        Ok(reading)
+    }
+
+    /// As [`Self::read`], but the authors may still be unknown.
+    pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
+        debug_assert!(queries.len() <= QUERIES_PER_READ);
+        let asked = queries.len();
+        let min_revision = self.seen.revision();
+        let request = pb::ReadRequest {
+            queries: queries.into_iter().map(|query| pb::Query { query: Some(query) }).collect(),
+            min_revision,
+        };
+        let response = self
+            .transport
+            .read(&self.credentials, request)
+            .await
+            .map_err(|status| ClientError::of_status(&status))?;
+        let proven = self.verifier.prove(&response.proofs.unwrap_or_default())?;
+        self.admit_revision(response.revision, min_revision, &response.position).await?;
+        proven.check_before(response.revision)?;
+        self.clock.note(response.log_time_ms);
+        let answers: Option<Vec<Answer>> =
+            response.answers.into_iter().map(|answer| answer.answer).collect();
+        match answers {
+            Some(answers) if answers.len() == asked => {
+                Ok(Reading { proven: Arc::new(proven), answers, revision: response.revision })
+            }
+            _ => Err(ClientError::tampered("more or fewer answers than questions")),
+        }
+    }
+}
+
+/// A question about one object.
+pub(crate) fn object_query(object: &Object) -> Query {
+    Query::Object(pb::ObjectQuery { object: encode(object).into() })
+}
+
+/// A question that follows names.
+pub(super) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, at: u64) -> Query {
+    Query::Walk(pb::WalkQuery {
+        directory: id_bytes(directory),
+        tags: tags.iter().map(|tag| tag.as_bytes().to_vec().into()).collect(),
+        want: Some(want),
+        at,
+    })
+}
+
+/// The steps of an answer to such a question. A server that does not know the past would show the present.
+pub(super) fn walked(answer: Answer, at: u64) -> Result<Vec<pb::Entry>, ClientError> {
+    match answer {
+        Answer::Walk(answer) if answer.at == at => Ok(answer.steps),
+        Answer::Walk(_) => Err(ClientError::OtherRelease),
+        _ => Err(wrong_answer()),
+    }
+}
+
+pub(crate) fn id_bytes(inode: InodeId) -> bytes::Bytes {
+    inode.as_bytes().to_vec().into()
+}

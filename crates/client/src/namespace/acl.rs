@@ -1,0 +1,5 @@
+//! Access control: shares, groups and key rotation.
+
+pub(crate) mod groups;
+pub(crate) mod rotate;
+pub(crate) mod sharing;

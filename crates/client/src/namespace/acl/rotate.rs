@@ -1,0 +1,324 @@
+//! Key rotation. A new key for a directory makes all keys below it stale; each of those is replaced before it is next used. Shares
+//! are rotated at once, because their guests cannot do it for the shares around them.
+
+use std::sync::Arc;
+
+use coffer_crypto::wrap::FormerContext;
+use coffer_model::access::FormerKey;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::RemotePath;
+use coffer_model::object::Role;
+use coffer_model::op::{Change, Op, Rejection, Rule};
+
+use crate::metadata::commit::{OpOutcome, PlannedOp};
+use crate::metadata::inode::{Directory, Found, Secret, Wrapped, child_secret, seal_entry};
+use crate::metadata::verify::Vault;
+use crate::namespace::resolve::{Place, join, nothing};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// The result of [`Session::rotate_keys`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rotation {
+    /// The paths that got a new key.
+    pub rotated: Vec<RemotePath>,
+    /// The shares below that the user does not administer.
+    pub skipped: Vec<RemotePath>,
+}
+
+impl Session {
+    /// Rotates the keys at and below a path, so that no later write there uses a key that exists now.
+    pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
+        self.forget_shares();
+        self.rotate_groups().await?;
+        self.confirm_place(path).await?;
+        let (secret, vault) = self.place(path, nothing()).await?.opened(path)?;
+        let mut paths = Vec::new();
+        let mut rotation = Rotation::default();
+        if *path == self.home_path()? {
+            // The key of a user's home changes only with the user's own keys.
+            for entry in self.list(path, false).await? {
+                paths.push(join(path, &entry.name)?);
+            }
+        } else {
+            self.rotate_one(path).await?;
+            rotation.rotated.push(path.clone());
+        }
+        if let Secret::Directory(directory) = &secret {
+            paths.extend(
+                self.shares_below(directory.inode).await?.into_iter().map(|share| share.path),
+            );
+            if self.administers_home(&vault) && vault.home() != self.home() {
+                let administered = self.shared_by_me().await?.into_iter().map(|(share, _)| share);
+                paths.extend(administered.filter(|share| path.contains(share) && share != path));
+            }
+        }
+        // Parents come before their children.
+        paths.sort_by(|one, other| one.names().cmp(other.names()));
+        paths.dedup();
+        for path in paths {
+            match self.rotate_one(&path).await {
+                Ok(()) => rotation.rotated.push(path),
+                Err(ClientError::Denied { .. }) => rotation.skipped.push(path),
+                Err(error) => return Err(error),
+            }
+        }
+        self.save_marks().await?;
+        Ok(rotation)
+    }
+
+    async fn rotate_one(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let mut attempts = self.attempts(path.to_string());
+        loop {
+            let place = self.place_to_change(path, nothing()).await?;
+            let outcome = match &place {
+                Place::Name(it)
+                    if let Some(found) = it.current()
+                        && !found.entry.is_vault_root() =>
+                {
+                    self.changes()?.apply(self.renewal(&it.parent, found)?).await?
+                }
+                _ => self.rotate_share(&place, path).await?,
+            };
+            match outcome {
+                Ok(_) => return Ok(()),
+                Err(Rejection::Invalid(Rule::NothingToRenew)) => {
+                    return Err(ClientError::OtherRelease);
+                }
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
+        }
+    }
+
+    /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
+    pub async fn renew_shares(&self) -> Result<usize, ClientError> {
+        self.forget_shares();
+        let mut roots = self.shares_of(self.principal()).await?;
+        roots
+            .extend(self.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned());
+        // What is shared with a group needs a new key once the group has one.
+        roots.sort_by_key(|root| !root.vault.is_group_home());
+        let mut failed = 0;
+        for root in roots.iter().filter(|root| root.role >= Role::Writer) {
+            let rotated =
+                async { self.place_rotated(&self.current_path(root).await?, nothing()).await };
+            failed += usize::from(deferred(rotated.await)?.is_none());
+        }
+        Ok(failed)
+    }
+
+    /// Rotates the exposed keys of the shares inside a directory.
+    pub(crate) async fn rotate_shares_below(&self, directory: InodeId) -> Result<(), ClientError> {
+        for share in deferred(self.shares_below(directory).await)?.unwrap_or_default() {
+            deferred(self.place_rotated(&share.path, nothing()).await)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the user has to rotate a key before writing in `vault`, to something whose own key may be exposed.
+    pub(crate) fn is_rotation_due(&self, vault: &Vault, is_exposed: bool) -> bool {
+        is_exposed && self.may_write(vault)
+            || vault.counting().any(|vault| self.is_rekey_due(vault))
+            || self.left_group(vault).is_some()
+    }
+
+    fn is_rekey_due(&self, vault: &Vault) -> bool {
+        !vault.is_in_force() && vault.is_open() && self.may_write(vault)
+    }
+
+    fn may_write(&self, vault: &Vault) -> bool {
+        self.connection().role_in(vault) >= Some(Role::Writer)
+    }
+
+    /// The home of one of the user's groups that has access to `vault` and has not been rotated since a member left.
+    fn left_group(&self, vault: &Vault) -> Option<InodeId> {
+        let is_listed = |group| {
+            vault.counting().filter_map(Vault::shared).any(|list| list.member(group).is_some())
+        };
+        let mut homes = self.connection().group_homes().into_iter();
+        homes
+            .find(|home| !home.is_in_force() && home.owner().is_some_and(is_listed))
+            .map(|home| home.inode())
+    }
+
+    /// Rotates exposed keys from the top of a path downwards. It stops early after a race; the caller checks what is left.
+    pub(crate) async fn rotate_along(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let (start, depth) = self.start(path).await?;
+        let (secret, vault) = start.opened(path)?;
+        let root = self.is_rekey_due(&vault).then(|| vault.inode());
+        if let Some(root) = self.left_group(&vault).or(root) {
+            return self.rotate_root(root, path).await;
+        }
+        let Secret::Directory(mut at) = secret else { return Ok(()) };
+        // Who signed the entries since the nearest share.
+        let mut authors = Vec::new();
+        for name in &path.names()[depth..] {
+            let look = || async {
+                self.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
+            };
+            let is_due = |found: &Found| {
+                found.is_exposed && !found.is_closed() && self.may_write(&found.vault)
+            };
+            let Some(mut found) = look().await? else { return Ok(()) };
+            if let Some(group) = self.left_group(&found.vault) {
+                return self.rotate_root(group, path).await;
+            }
+            authors.push(found.author);
+            if is_due(&found) {
+                if found.directory().is_none() {
+                    return self.rotate_entry(&at, &found, &authors, path).await;
+                }
+                let _alone = self.rotating().lock().await;
+                if let Some(found) = look().await?.filter(is_due) {
+                    self.rotate_entry(&at, &found, &authors, path).await?;
+                }
+                let Some(rotated) = look().await?.filter(|it| !it.is_exposed) else {
+                    return Ok(());
+                };
+                found = rotated;
+            }
+            if found.entry.is_vault_root() {
+                authors.clear();
+            }
+            let Some(directory) = found.directory() else { return Ok(()) };
+            at = Arc::clone(directory);
+        }
+        Ok(())
+    }
+
+    /// Rotates a share or group home that the user opens by its own list.
+    async fn rotate_root(&self, inode: InodeId, path: &RemotePath) -> Result<(), ClientError> {
+        let _alone = self.rotating().lock().await;
+        let roots = self.own_shares().await?.roots;
+        let Some(root) =
+            roots.iter().find(|root| root.vault.inode() == inode && self.is_rekey_due(&root.vault))
+        else {
+            return Ok(());
+        };
+        let outcome = self.rekey(&root.vault, &root.secret, root.vault.enclosing()?).await?;
+        self.forget_shares();
+        self.after_rotation(outcome, &root.vault, path)
+    }
+
+    async fn rotate_entry(
+        &self,
+        directory: &Directory,
+        found: &Found,
+        authors: &[PrincipalId],
+        path: &RemotePath,
+    ) -> Result<(), ClientError> {
+        let is_root = found.entry.is_vault_root();
+        let outcome = if is_root
+            && found.vault.above().is_some_and(|above| above.hash() == directory.vault.hash())
+        {
+            self.connection()
+                .check_new_parent(&found.vault, &[authors, &[found.author]].concat())
+                .await?;
+            self.rekey(&found.vault, &found.secret, Some(&directory.vault)).await?
+        } else if !is_root && !directory.is_exposed && found.entry.generation < directory.generation
+        {
+            self.changes()?.apply(self.renewal(directory, found)?).await?
+        } else {
+            // The directory has changed since it was opened.
+            Err(Rejection::KeysStale)
+        };
+        self.after_rotation(outcome, &found.vault, path)
+    }
+
+    /// Rotates a share that the user has just taken from directly inside `from` to inside `into`. The caller has verified that it
+    /// belonged in `from`.
+    pub(crate) async fn reparent(
+        &self,
+        share: &Found,
+        from: &Vault,
+        into: &Arc<Vault>,
+    ) -> Result<(), ClientError> {
+        let parent = share.vault.counting().nth(1).map(Vault::inode);
+        if parent == Some(from.inode()) && self.may_write(&share.vault) {
+            deferred(self.rekey(&share.vault, &share.secret, Some(into)).await)?;
+        }
+        Ok(())
+    }
+
+    /// Rotates the keys of the user's groups that a member has left.
+    pub(crate) async fn rotate_groups(&self) -> Result<(), ClientError> {
+        for root in self.own_shares().await?.roots.iter() {
+            if root.vault.is_group_home() && !root.vault.is_in_force() {
+                self.place_rotated(&root.path, nothing()).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Encrypts the key of a moved share to the share around it. By naming its path the user confirms that it belongs there.
+    async fn confirm_place(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let Place::Name(located) = self.place(path, nothing()).await? else { return Ok(()) };
+        let is_moved = |found: &Found| {
+            found.entry.is_vault_root()
+                && !found.is_closed()
+                && found.vault.has_new_parent()
+                && self.may_write(&found.vault)
+        };
+        let Some((above, _)) = path.split().filter(|_| located.current().is_some_and(is_moved))
+        else {
+            return Ok(());
+        };
+        let found = located.live(path)?;
+        found.vault.enclosing()?;
+        let (_, enclosing) = self.place_to_change(&above, nothing()).await?.opened(&above)?;
+        let outcome = self.rekey(&found.vault, &found.secret, Some(&enclosing)).await?;
+        self.after_rotation(outcome, &found.vault, path)
+    }
+
+    fn after_rotation(
+        &self,
+        outcome: OpOutcome,
+        vault: &Vault,
+        path: &RemotePath,
+    ) -> Result<(), ClientError> {
+        match outcome {
+            Ok(_) => return Ok(()),
+            Err(Rejection::Invalid(Rule::NothingToRenew)) => {
+                self.connection().note_rotated_after_expiry(vault)
+            }
+            Err(
+                Rejection::Conflict { .. }
+                | Rejection::AccessChanged
+                | Rejection::KeysStale
+                | Rejection::NotFound,
+            ) => {}
+            Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
+        }
+        self.forget_shares();
+        Ok(())
+    }
+
+    /// The op that gives a file or directory another key.
+    fn renewal(&self, directory: &Directory, found: &Found) -> Result<PlannedOp, ClientError> {
+        let cluster = self.connection().cluster;
+        let (generation, old) = child_secret(&cluster, directory, &found.entry)?;
+        let new = old.object_key().renewed();
+        let next = generation.saturating_add(1);
+        let context = FormerContext { cluster, inode: found.inode(), generation: next };
+        let sealed = new.wrap_former(&context, old.object_key())?;
+        let inode = (found.inode(), found.kind());
+        let wrapped = Wrapped::Key(next, &new);
+        let adopted_at = found.entry.adopted_at;
+        let (leaf, sealed_name) =
+            seal_entry(&cluster, directory, &found.name, inode, &wrapped, adopted_at);
+        let entry = Change { key: found.key, expected: Some(found.hash), leaf };
+        let op = Op::Renew { entry, former: FormerKey { generation, sealed } };
+        Ok(PlannedOp::within(&directory.vault, op, vec![sealed_name]))
+    }
+}
+
+/// The result of a rotation that follows a change which is already applied. If it fails, the next write there rotates the key.
+pub(crate) fn deferred<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
+    match result {
+        Err(error) if !error.is_verification_failure() => {
+            tracing::debug!("a key rotation is left to the next write");
+            Ok(None)
+        }
+        result => result.map(Some),
+    }
+}

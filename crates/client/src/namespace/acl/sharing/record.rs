@@ -1,0 +1,141 @@
+//! Writing access records: the only place where a vault's key is encrypted to other users, groups and vaults.
+
+use std::sync::Arc;
+
+use coffer_crypto::hpke::{HpkePublicKey, HpkeSecret, VaultKeyContext, seal_root_key};
+use coffer_crypto::keys::{ChildSecret, ObjectKey};
+use coffer_crypto::path::{PathContext, seal_path};
+use coffer_crypto::random::random_bytes;
+use coffer_crypto::wrap::FormerContext;
+use coffer_model::access::{AccessLeaf, FormerKey, Member, MemberKey, ParentKey};
+use coffer_model::encoding::encode;
+use coffer_model::hash::payload_hash;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::RemotePath;
+use coffer_model::op::{Change, Op};
+
+use crate::metadata::commit::{OpOutcome, PlannedOp};
+use crate::metadata::inode::Secret;
+use crate::metadata::verify::{KnownRecord, Vault};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// An access record that is to be written.
+pub(crate) struct Draft<'a> {
+    /// The record that it replaces.
+    pub(crate) previous: Option<&'a Arc<KnownRecord>>,
+    pub(crate) vault: InodeId,
+    pub(crate) home: InodeId,
+    pub(crate) owner: PrincipalId,
+    /// The current key with its generation, and whether a new one replaces it.
+    pub(crate) key: (u32, ObjectKey<'a>),
+    pub(crate) rotates: bool,
+    pub(crate) members: &'a [Member],
+    pub(crate) restricted: bool,
+    /// The vault around it on the verified path.
+    pub(crate) enclosing: Option<&'a Arc<Vault>>,
+    pub(crate) path: StoredPath<'a>,
+}
+
+/// The path under which guests find a share.
+pub(crate) enum StoredPath<'a> {
+    New(&'a RemotePath),
+    /// The one in this record.
+    Kept(&'a AccessLeaf),
+}
+
+impl Session {
+    /// The record, with its lists of members and of their keys.
+    pub(crate) async fn encrypt_record(
+        &self,
+        draft: Draft<'_>,
+    ) -> Result<(AccessLeaf, Vec<Vec<u8>>), ClientError> {
+        let Draft { vault, home, owner, key: (generation, current), restricted, .. } = draft;
+        let cluster = self.connection().cluster;
+        let recipients = self.connection().members(draft.members).await?;
+        let new = draft.rotates.then(|| current.renewed());
+        let epoch = generation.saturating_add(u32::from(draft.rotates));
+        let key = new.as_ref().map_or(current, ChildSecret::object_key);
+        let context = FormerContext { cluster, inode: vault, generation: epoch };
+        let previous = new.as_ref().map(|new| new.wrap_former(&context, current)).transpose()?;
+        // A server that turns the clock back must not get an expired member the key again.
+        let now = self.connection().clock.now();
+        let (mut keys, now) =
+            (Vec::new(), draft.previous.map_or(now, |record| record.signed_after.max(now)));
+        for (member, recipient) in draft.members.iter().zip(&recipients) {
+            let context = VaultKeyContext { cluster, vault, epoch, principal: member.principal };
+            let sealed =
+                member.is_active(now).then(|| seal_root_key(&recipient.public_key, &context, key));
+            keys.push(MemberKey {
+                epoch: recipient.epoch,
+                sealed: sealed.transpose()?.unwrap_or_default(),
+            });
+        }
+        let mut parent = None;
+        if let Some(above) =
+            draft.enclosing.and_then(|above| above.shared()).filter(|_| !restricted)
+        {
+            let context = VaultKeyContext::of_parent(cluster, vault, epoch, above.vault);
+            let sealed =
+                seal_root_key(&HpkePublicKey::from_bytes(above.leaf.public_key), &context, key)?;
+            parent = Some(ParentKey { vault: above.vault, epoch: above.leaf.epoch, sealed });
+        }
+        let (members, keys) = (encode(&draft.members), encode(&keys));
+        let leaf = AccessLeaf {
+            home,
+            owner,
+            epoch,
+            key_commitment: key.commitment(&cluster, &vault, epoch),
+            public_key: *HpkeSecret::of_vault(key).public_key().as_bytes(),
+            members: payload_hash(&members),
+            keys: payload_hash(&keys),
+            parent,
+            restricted,
+            former_key: previous.map(|sealed| FormerKey { generation, sealed }),
+            path: match draft.path {
+                StoredPath::New(path) => {
+                    seal_path(key, epoch, &PathContext { cluster, vault }, &random_bytes(), path)
+                }
+                StoredPath::Kept(leaf) => leaf.path.clone(),
+            },
+            gateway_custody: recipients.iter().any(|it| it.at_gateway),
+            padding: true,
+        };
+        Ok((leaf, vec![members, keys]))
+    }
+
+    /// Gives a vault a new key for the same members, and for the vault that now encloses it.
+    pub(crate) async fn rekey(
+        &self,
+        vault: &Vault,
+        secret: &Secret,
+        enclosing: Option<&Arc<Vault>>,
+    ) -> Result<OpOutcome, ClientError> {
+        let record = vault.shared().ok_or(ClientError::Stopped)?;
+        let AccessLeaf { home, owner, restricted, gateway_custody, padding, .. } = record.leaf;
+        let draft = Draft {
+            previous: Some(record),
+            vault: record.vault,
+            home,
+            owner,
+            key: secret.keys()?.latest(),
+            rotates: true,
+            members: &record.members,
+            restricted,
+            enclosing,
+            path: StoredPath::Kept(&record.leaf),
+        };
+        let (leaf, blobs) = self.encrypt_record(draft).await?;
+        let leaf = AccessLeaf { gateway_custody, padding, ..leaf };
+        let op =
+            Op::Rekey { vault: Change { key: record.vault, expected: Some(record.hash), leaf } };
+        // Clients verify the author's role by the previous parents, and servers by the new ones.
+        let cited = {
+            let previous = std::iter::successors(Some(vault), |vault| vault.signed_parent());
+            let new =
+                enclosing.filter(|_| !restricted).into_iter().flat_map(|above| above.counting());
+            Vault::cite(previous.chain(new))
+        };
+        self.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await
+    }
+}

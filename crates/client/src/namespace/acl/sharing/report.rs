@@ -1,0 +1,266 @@
+//! Access reports: who can open a path, and what a user can open. They show current paths.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coffer_model::access::Member;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::{Kind, Role};
+use coffer_model::time::LogTime;
+
+use super::member;
+use crate::metadata::inode::Secret;
+use crate::metadata::shares::highest_roles;
+use crate::metadata::verify::{KnownRecord, Principal, SharedRoot, Vault};
+use crate::namespace::resolve::{Place, nothing};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Somebody who has access.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessGrant {
+    /// Who.
+    pub user: UserName,
+    /// What they may do.
+    pub role: Role,
+    /// Until when.
+    pub until: Option<LogTime>,
+    /// The directory whose list says so; none where it is that of the place itself.
+    pub through: Option<RemotePath>,
+    /// Whether the home belongs to them.
+    pub is_owner: bool,
+    /// Whether it is a group.
+    pub is_group: bool,
+    /// Whether their keys are opened at a gateway, which then sees what they read.
+    pub at_gateway: bool,
+}
+
+/// Something that is shared with somebody.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SharedItem {
+    /// Where it is.
+    pub path: RemotePath,
+    /// What it is.
+    pub kind: Kind,
+    /// Whose home it is in.
+    pub owner: UserName,
+    /// What they may do there.
+    pub role: Role,
+    /// Until when.
+    pub until: Option<LogTime>,
+    /// Since when, in log time, as the server says.
+    pub since: LogTime,
+    /// The group that it is shared with; none where they are on the list themselves.
+    pub group: Option<UserName>,
+}
+
+impl AccessGrant {
+    pub(super) fn of(who: &Principal, member: &Member, owner: PrincipalId) -> Self {
+        Self {
+            user: who.name.clone(),
+            role: member.role,
+            until: member.until,
+            through: None,
+            is_owner: who.id == owner,
+            is_group: who.group.is_some(),
+            at_gateway: who.at_gateway,
+        }
+    }
+}
+
+impl Session {
+    /// Who can open a file or directory, and by which list. The owner of a personal home comes first.
+    pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
+        self.forget_shares();
+        let place = self.place(path, nothing()).await?;
+        let (secret, mut vault) = place.opened(path)?;
+        let inode = match place {
+            Place::Name(located) => located.live(path)?.inode(),
+            _ => vault.inode(),
+        };
+        if matches!(secret, Secret::Closed) {
+            if !self.administers_home(&vault) {
+                return Err(ClientError::Denied { what: path.to_string() });
+            }
+            vault = self.connection().lists_at(inode, vault.home()).await?;
+        }
+        let owner = self.principal_by_id(vault.owner().ok_or(ClientError::Stopped)?).await?;
+        let mut grants = Vec::new();
+        // A group may be excluded from a part of its home, so it is shown only where it is listed.
+        if owner.group.is_none() {
+            grants.push(AccessGrant::of(&owner, &member(&owner, Role::Admin, None), owner.id));
+        }
+        let mut above = path.clone();
+        let records: Vec<Arc<KnownRecord>> =
+            vault.counting().filter_map(Vault::shared).cloned().collect();
+        for record in records {
+            let mut through = None;
+            if record.vault != inode {
+                // A guest cannot tell which of the directories above a share has the list.
+                let parent = above.split().map_or_else(|| above.clone(), |(parent, _)| parent);
+                above = self.path_of(&above, record.vault).await?.unwrap_or(parent);
+                through = Some(above.clone());
+            }
+            let listed = self
+                .grants(&record)
+                .await?
+                .into_iter()
+                .filter(|grant| grant.is_group || !grant.is_owner);
+            grants.extend(listed.map(|grant| AccessGrant { through: through.clone(), ..grant }));
+        }
+        Ok(grants)
+    }
+
+    /// What others have shared with the user.
+    pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
+        self.forget_shares();
+        let roots = self.listed_roots().await?;
+        self.items(roots.iter().filter(|root| !root.has_messages()).cloned().collect()).await
+    }
+
+    /// What another user can open, directly or through a group, of all that this user administers.
+    pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
+        self.forget_shares();
+        let user = self.meet(user).await?.id;
+        let mut roots = self.shares_of(user).await?;
+        let administered = self.administered().await?;
+        let lists = administered.iter().filter_map(|root| root.vault.shared());
+        let listed: BTreeSet<PrincipalId> =
+            lists.flat_map(|list| &list.members).map(|member| member.principal).collect();
+        let now = self.connection().clock.now();
+        for group in self.principals(&Vec::from_iter(listed)).await? {
+            let Some(joined) = group.group.as_ref().and_then(|group| group.member(user)) else {
+                continue;
+            };
+            for root in &administered {
+                let member = root.vault.shared().and_then(|list| list.member(group.id));
+                // The row of the group's home stands for all of it that is not restricted.
+                let is_implied =
+                    root.vault.owner() == Some(group.id) && !root.vault.is_restricted();
+                if let Some(member) = member.filter(|member| member.is_active(now) && !is_implied) {
+                    let (role, group) = (member.role.min(joined.role), Some(group.name.clone()));
+                    roots.push(SharedRoot { role, until: member.until, group, ..root.clone() });
+                }
+            }
+        }
+        self.items(highest_roles(roots)).await
+    }
+
+    /// The shares that the user administers and that list other users, with their members.
+    pub async fn shared_by_me(&self) -> Result<Vec<(RemotePath, Vec<AccessGrant>)>, ClientError> {
+        self.forget_shares();
+        let mut shared = Vec::new();
+        for root in self.administered().await? {
+            let mut grants = self.grants(root.vault.shared().ok_or(ClientError::Stopped)?).await?;
+            grants.retain(|grant| !grant.is_owner);
+            if grants.iter().any(|grant| grant.user != *self.name()) {
+                shared.push((self.current_path(&root).await?, grants));
+            }
+        }
+        shared.sort_by_cached_key(|(path, _)| path.to_string());
+        Ok(shared)
+    }
+
+    /// Where a share is now, as far as the user can see.
+    pub(crate) async fn current_path(&self, root: &SharedRoot) -> Result<RemotePath, ClientError> {
+        match self.trace(root.vault.inode()).await {
+            Err(ClientError::OtherRelease | ClientError::Denied { .. }) => Ok(root.path.clone()),
+            traced => Ok(traced?.path),
+        }
+    }
+
+    /// The other shares that `user` knows under `path`, where the share `inode` in the home of `owner` is.
+    pub(super) async fn path_clashes(
+        &self,
+        path: &RemotePath,
+        (inode, owner): (InodeId, PrincipalId),
+        user: &Principal,
+    ) -> Result<Vec<RemotePath>, ClientError> {
+        let mut clashes = Vec::new();
+        if path.names().is_empty() || user.id == owner {
+            return Ok(clashes);
+        }
+        // A damaged share elsewhere must not keep the user from sharing this one.
+        for root in self.shares_listing(user.id).await?.roots.iter() {
+            if root.path == *path && root.vault.inode() != inode {
+                clashes.push(self.current_path(root).await?);
+            }
+        }
+        Ok(clashes)
+    }
+
+    /// The shares that the user administers. A restricted folder in a group's home lists one of the group's admins instead of it.
+    async fn administered(&self) -> Result<Vec<SharedRoot>, ClientError> {
+        let mut listed = BTreeSet::from([self.principal()]);
+        for root in self.listed_roots().await?.iter().filter(|root| root.role == Role::Admin) {
+            listed.extend(root.vault.owner());
+            let members = root
+                .vault
+                .shared()
+                .filter(|list| list.is_group)
+                .into_iter()
+                .flat_map(|list| &list.members);
+            listed.extend(
+                members.filter(|member| member.is_permanent_admin()).map(|member| member.principal),
+            );
+        }
+        let mut roots = Vec::new();
+        for listed in listed {
+            roots.extend(self.shares_of(listed).await?);
+        }
+        roots.retain(|root| {
+            self.administers_home(&root.vault)
+                || self.connection().role_in(&root.vault) == Some(Role::Admin)
+        });
+        Ok(highest_roles(roots))
+    }
+
+    /// The active members of a list.
+    async fn grants(&self, record: &KnownRecord) -> Result<Vec<AccessGrant>, ClientError> {
+        let people = self.connection().members(&record.members).await?;
+        let now = self.connection().clock.now();
+        let active = people.iter().zip(&record.members).filter(|(_, member)| member.is_active(now));
+        Ok(active.map(|(who, member)| AccessGrant::of(who, member, record.leaf.owner)).collect())
+    }
+
+    async fn items(&self, roots: Vec<SharedRoot>) -> Result<Vec<SharedItem>, ClientError> {
+        let mut items = Vec::with_capacity(roots.len());
+        for root in roots {
+            let path = self.current_path(&root).await?;
+            let SharedRoot { kind, owner, role, until, since, group, .. } = root;
+            items.push(SharedItem { path, kind, owner, role, until, since, group });
+        }
+        items.sort_by_cached_key(|item| item.path.to_string());
+        Ok(items)
+    }
+
+    /// Which part of a path leads to a directory.
+    async fn path_of(
+        &self,
+        below: &RemotePath,
+        inode: InodeId,
+    ) -> Result<Option<RemotePath>, ClientError> {
+        let mut at = below.clone();
+        while let Some((above, _)) = at.split() {
+            match self.place(&above, nothing()).await {
+                Ok(Place::Home(root)) if root.inode == inode => return Ok(Some(above)),
+                Ok(Place::Name(located))
+                    if located.found.as_ref().is_some_and(|found| found.inode() == inode) =>
+                {
+                    return Ok(Some(above));
+                }
+                // What is above a share is nothing that its members can look at.
+                Ok(Place::Top | Place::Way(_)) | Err(ClientError::Denied { .. }) => {
+                    return Ok(None);
+                }
+                // A stored path may lead through names that are gone.
+                Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {
+                    at = above
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,125 @@
+//! Revoking access without the key: leaving a group, and a group admin's control over the restricted folders in its home.
+
+use coffer_model::access::{AccessLeaf, Member, Revocation};
+use coffer_model::encoding::encode;
+use coffer_model::hash::payload_hash;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::RemotePath;
+use coffer_model::object::Role;
+use coffer_model::op::{Change, Op, Rejection, Rule};
+use coffer_model::time::LogTime;
+
+use super::{AccessChange, AccessChanged, not_listed};
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::verify::{Principal, Vault};
+use crate::namespace::resolve::{Place, nothing};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+impl Session {
+    /// Applies a change to a list that the user administers only as an admin of the group whose home it is in; none for any other.
+    pub(super) async fn change_as_group_admin(
+        &self,
+        path: &RemotePath,
+        change: &AccessChange,
+        user: &Principal,
+    ) -> Result<Option<AccessChanged>, ClientError> {
+        if path.home() == Some(self.name()) {
+            return Ok(None);
+        }
+        let Place::Name(located) = self.place(path, nothing()).await? else { return Ok(None) };
+        let found = located.live(path)?;
+        let is_admin =
+            !found.is_closed() && self.connection().role_in(&found.vault) == Some(Role::Admin);
+        if is_admin || !found.entry.is_vault_root() || !self.administers_home(&found.vault) {
+            return Ok(None);
+        }
+        let (revocation, vaults) = match change {
+            AccessChange::Restrict(_) => return Ok(None),
+            AccessChange::Give { .. } | AccessChange::Update { .. } => {
+                (Revocation::Reinstates(user.id), vec![found.inode()])
+            }
+            AccessChange::Take { .. } => (
+                Revocation::Revokes(user.id),
+                self.lists_within(found.inode(), &found.vault, user.id).await?,
+            ),
+        };
+        if vaults.is_empty() {
+            return Err(not_listed(user, path));
+        }
+        let mut changed = AccessChanged::default();
+        for vault in vaults {
+            let members = self.revoke((vault, found.vault.home()), revocation, path).await?;
+            changed.is_orphaned |=
+                vault == found.inode() && !members.iter().any(Member::is_permanent_admin);
+        }
+        Ok(Some(changed))
+    }
+
+    /// The vaults at and below `inode` that list a user. The admin cannot name those inside a restricted folder one by one.
+    async fn lists_within(
+        &self,
+        inode: InodeId,
+        vault: &Vault,
+        user: PrincipalId,
+    ) -> Result<Vec<InodeId>, ClientError> {
+        let mut vaults = Vec::new();
+        for share in self.shares_of(user).await? {
+            let share = &share.vault;
+            if share.home() == vault.home()
+                && self.is_within(share.inode(), share.home(), inode).await?
+            {
+                vaults.push(share.inode());
+            }
+        }
+        Ok(vaults)
+    }
+
+    /// Applies a revocation to the list of `vault` in a group's `home`. Returns the new list.
+    pub(crate) async fn revoke(
+        &self,
+        (vault, home): (InodeId, InodeId),
+        revocation: Revocation,
+        path: &RemotePath,
+    ) -> Result<Vec<Member>, ClientError> {
+        let (who, until) = match revocation {
+            Revocation::Revokes(who) => (who, Some(LogTime::ZERO)),
+            Revocation::Reinstates(who) => (who, None),
+        };
+        let denied = || ClientError::Denied {
+            what: format!("{path} is restricted; only its own admins can share it"),
+        };
+        let mut attempts = self.attempts(path.to_string());
+        loop {
+            let group = self.connection().lists_at(home, home).await?;
+            let lists = self.connection().lists_at(vault, home).await?;
+            let record = lists.shared().ok_or(ClientError::Stopped)?;
+            let mut members = record.members.clone();
+            members
+                .iter_mut()
+                .filter(|member| member.principal == who)
+                .for_each(|member| member.until = until);
+            if until.is_some() && members == record.members {
+                return Ok(members);
+            }
+            if until.is_none() && !record.revoked_holders.contains(&who) {
+                return Err(denied());
+            }
+            let list = encode(&members);
+            let leaf = AccessLeaf { members: payload_hash(&list), ..record.leaf.clone() };
+            Revocation::between((&record.leaf, &record.members), (&leaf, &members))
+                .ok_or_else(denied)?;
+            let op = Op::Revoke { vault: Change { key: vault, expected: Some(record.hash), leaf } };
+            let outcome = self
+                .changes()?
+                .apply(PlannedOp::citing(vec![record.hash, group.hash()], op, vec![list]))
+                .await?;
+            self.forget_shares();
+            match outcome {
+                Ok(_) => return Ok(members),
+                Err(Rejection::Invalid(Rule::SealedKeyLength)) => return Err(denied()),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! Directories, page by page; and again, when most of them is known.
+//!
+//! Whoever lists a directory a second time is told which leaves each name has, by their hashes. What was
+//! checked and opened for the first listing is the same as long as its leaves are.
+
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use bytes::Bytes;
+use coffer_model::id::{InodeId, NameTag};
+use coffer_proto::{PAGE_SIZE_MAX, QUERIES_PER_READ};
+
+use crate::metadata::inode::{Directory, Found};
+use crate::metadata::verify::{LIST_ATTEMPTS, ListStop, Listing};
+use crate::namespace::resolve::attrs_and_head;
+use crate::session::{EntryInfo, Session};
+use crate::types::error::ClientError;
+
+/// Entries asked for at a time.
+const LIST_PAGE: u32 = 500;
+/// Names that a session remembers of its listings, all together.
+const REMEMBERED_NAMES_MAX: usize = 32 << 10;
+/// Where more names than this have changed, the directory is listed anew.
+const CHANGED_MAX: usize = QUERIES_PER_READ;
+
+/// A name as it was listed.
+#[derive(Clone)]
+struct Listed {
+    /// The hashes of its leaves, as a server tells them.
+    leaves: Bytes,
+    /// The file's own number of its version; 0 of a directory.
+    version: u64,
+    info: EntryInfo,
+    /// Whether it is shown only to who asks for it.
+    hidden: bool,
+}
+
+/// One directory as it was listed.
+type Names = HashMap<NameTag, Listed>;
+
+/// What a session remembers of the directories it has listed; the oldest goes first.
+#[derive(Default)]
+pub(crate) struct Remembered(Mutex<Kept>);
+
+/// A directory, with or without removed names.
+type Key = (InodeId, bool);
+
+#[derive(Default)]
+struct Kept {
+    listings: HashMap<Key, Arc<Names>>,
+    order: VecDeque<Key>,
+    names: usize,
+}
+
+impl Remembered {
+    fn get(&self, key: &Key) -> Option<Arc<Names>> {
+        self.lock().listings.get(key).cloned()
+    }
+
+    fn keep(&self, key: Key, names: Arc<Names>) {
+        let mut kept = self.lock();
+        kept.forget(&key);
+        if names.len() > REMEMBERED_NAMES_MAX {
+            return;
+        }
+        kept.names += names.len();
+        kept.listings.insert(key, names);
+        kept.order.push_back(key);
+        while kept.names > REMEMBERED_NAMES_MAX
+            && let Some(oldest) = kept.order.front().copied()
+        {
+            kept.forget(&oldest);
+        }
+    }
+
+    /// Nothing panics while it holds the lock.
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Kept {
+    fn forget(&mut self, key: &Key) {
+        if let Some(names) = self.listings.remove(key) {
+            self.names -= names.len();
+            self.order.retain(|other| other != key);
+        }
+    }
+}
+
+/// The hashes of what was found, as a server tells them.
+fn leaves_of(found: &Found) -> Bytes {
+    let attrs = found.attrs.as_ref().map(|attrs| attrs.hash);
+    let head = found.head.as_ref().map(|head| head.hash);
+    let hashes = [Some(found.hash), attrs, head].into_iter().flatten();
+    hashes.flat_map(|hash| *hash.as_hash().as_bytes()).collect()
+}
+
+fn sorted(names: &Names) -> Vec<EntryInfo> {
+    let shown = names.values().filter(|listed| !listed.hidden);
+    let mut entries: Vec<EntryInfo> = shown.map(|listed| listed.info.clone()).collect();
+    entries.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+    entries
+}
+
+impl Session {
+    /// The names in a directory, ascending.
+    pub(crate) async fn list_directory(
+        &self,
+        directory: Arc<Directory>,
+        deleted: bool,
+    ) -> Result<Vec<EntryInfo>, ClientError> {
+        if self.at() > 0 {
+            let names = self.list_anew(directory, false).await?;
+            return Ok(sorted(&names));
+        }
+        let key = (directory.inode, deleted);
+        let again = match self.remembered_listings().get(&key) {
+            Some(known) => self.list_again(&directory, deleted, &known).await?,
+            None => None,
+        };
+        let names = match again {
+            Some(names) => names,
+            None => Arc::new(self.list_anew(directory, deleted).await?),
+        };
+        let entries = sorted(&names);
+        self.remembered_listings().keep(key, names);
+        Ok(entries)
+    }
+
+    async fn list_anew(
+        &self,
+        directory: Arc<Directory>,
+        deleted: bool,
+    ) -> Result<Names, ClientError> {
+        let mut names = Names::new();
+        let mut listing = Listing::of(directory, attrs_and_head(), deleted, LIST_PAGE);
+        listing.looks_ahead = true;
+        let mut attempt = 1;
+        loop {
+            match listing.next_page(self).await {
+                Ok(Some(page)) => {
+                    for found in page {
+                        names.insert(found.key.tag, self.listed(&found)?);
+                    }
+                }
+                Ok(None) => return Ok(names),
+                Err(ListStop::SnapshotGone) if attempt < LIST_ATTEMPTS => {
+                    attempt += 1;
+                    names.clear();
+                    listing.begin_anew();
+                }
+                Err(stop) => return Err(stop.into()),
+            }
+        }
+    }
+
+    fn listed(&self, found: &Found) -> Result<Listed, ClientError> {
+        let (name, deleted) = (found.name.clone(), !found.is_live());
+        let info = EntryInfo { name, deleted, stat: self.describe(found)? };
+        let version = found.head.as_ref().map_or(0, |head| head.leaf.version);
+        Ok(Listed { leaves: leaves_of(found), version, info, hidden: found.has_messages() })
+    }
+
+    /// As [`Self::list_anew`], but takes what has not changed from an earlier listing. None if that is not
+    /// worth it, or not possible.
+    async fn list_again(
+        &self,
+        directory: &Arc<Directory>,
+        deleted: bool,
+        known: &Arc<Names>,
+    ) -> Result<Option<Arc<Names>>, ClientError> {
+        let (mut same, mut changed) = (Vec::with_capacity(known.len()), Vec::new());
+        let directory = Arc::clone(directory);
+        let mut listing =
+            Listing::of(Arc::clone(&directory), attrs_and_head(), deleted, PAGE_SIZE_MAX);
+        (listing.looks_ahead, listing.digests) = (true, true);
+        loop {
+            let (digests, revision) = match listing.next_digests(self).await {
+                Ok(Some(page)) => page,
+                Ok(None) => break,
+                Err(ListStop::SnapshotGone) => return Ok(None),
+                Err(ListStop::Failed(error)) => return Err(error),
+            };
+            let Some(digests) = digests else { return Ok(None) };
+            for (tag, leaves) in digests {
+                match known.get(&tag).filter(|listed| listed.leaves == leaves) {
+                    Some(listed) => {
+                        self.is_not_older(listed, revision)?;
+                        same.push((tag, listed));
+                    }
+                    None if changed.len() == CHANGED_MAX => return Ok(None),
+                    None => changed.push((tag, leaves)),
+                }
+            }
+        }
+        // Pages are ascending, so no name comes twice.
+        if changed.is_empty() && same.len() == known.len() {
+            return Ok(Some(Arc::clone(known)));
+        }
+        let fetched = self.fetch_all(&directory, &changed).await?;
+        Ok(fetched.map(|fetched| {
+            let same = same.into_iter().map(|(tag, listed)| (tag, listed.clone()));
+            Arc::new(same.chain(fetched).collect())
+        }))
+    }
+
+    /// A version that is shown again must not be older than one that was seen meanwhile.
+    fn is_not_older(&self, listed: &Listed, revision: u64) -> Result<(), ClientError> {
+        match listed.info.stat.inode.filter(|_| listed.version > 0) {
+            Some(inode) => self.connection().seen.check_head(inode, listed.version, revision),
+            None => Ok(()),
+        }
+    }
+
+    /// Names with exactly these leaves; none if one of them has changed meanwhile, so that what is put
+    /// together is of one moment.
+    async fn fetch_all(
+        &self,
+        directory: &Arc<Directory>,
+        wanted: &[(NameTag, Bytes)],
+    ) -> Result<Option<Vec<(NameTag, Listed)>>, ClientError> {
+        let mut fetched = Vec::with_capacity(wanted.len());
+        let tags: Vec<NameTag> = wanted.iter().map(|(tag, _)| *tag).collect();
+        for ((tag, leaves), found) in wanted.iter().zip(self.look_up_tags(directory, &tags).await?)
+        {
+            let Some(found) = found else { return Ok(None) };
+            let listed = self.listed(&found)?;
+            if listed.leaves != *leaves {
+                return Ok(None);
+            }
+            fetched.push((*tag, listed));
+        }
+        Ok(Some(fetched))
+    }
+}

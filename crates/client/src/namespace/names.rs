@@ -1,0 +1,522 @@
+//! Names: looking at them, listing them, and changing what they point at.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use coffer_crypto::keys::ChildSecret;
+use coffer_crypto::random::write_id;
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::InodeId;
+use coffer_model::name::{FileName, RemotePath, UserName};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
+use coffer_model::op::{Change, Op, Rejection};
+use coffer_proto::v1 as pb;
+
+use crate::account::now_ns;
+use crate::file::upload::plain_attrs;
+use crate::metadata::commit::{OpOutcome, PlannedOp};
+use crate::metadata::inode::{
+    Directory, FIRST_KEY, Found, Keys, Secret, Wrapped, open_attributes, open_version_info,
+    seal_attributes, seal_entry,
+};
+use crate::metadata::verify::{Current, ListStop, Listing, Position};
+use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::resolve::{Located, Place, attrs_and_head, nothing};
+use crate::session::{EntryInfo, Session, Stat};
+use crate::types::error::ClientError;
+use crate::types::options::Guards;
+
+/// Permission bits of a new directory where nothing else is known.
+const DIRECTORY_MODE: u32 = 0o755;
+/// What the token of a page begins with; one of another listing is no token.
+const LIST_TOKEN: u8 = 1;
+
+pub(crate) async fn stat(session: &Session, path: &RemotePath) -> Result<Stat, ClientError> {
+    match session.place(path, attrs_and_head()).await? {
+        Place::Top => Ok(top()),
+        Place::Way(_) => Ok(top()),
+        Place::Home(root) => session.stat_root(&root).await,
+        Place::Name(located) => {
+            let found = located.live(path)?;
+            session.save_marks_if_due().await?;
+            session.describe(&found)
+        }
+    }
+}
+
+pub(crate) async fn list(
+    session: &Session,
+    path: &RemotePath,
+    deleted: bool,
+) -> Result<Vec<EntryInfo>, ClientError> {
+    if path.home().is_none() {
+        return session.list_homes().await;
+    }
+    if let (Place::Way(names), _) = session.start(path).await? {
+        return session.list_way(path, names).await;
+    }
+    let directory = session.directory(path).await?;
+    let entries = match session.list_directory(directory, deleted).await {
+        // The keys of what is shared have been renewed since they were asked for.
+        Err(ClientError::Conflict { .. }) => {
+            session.forget_shares();
+            let directory = session.directory(path).await?;
+            session.list_directory(directory, deleted).await?
+        }
+        entries => entries?,
+    };
+    session.save_marks_if_due().await?;
+    Ok(entries)
+}
+
+pub(crate) async fn list_page(
+    session: &Session,
+    path: &RemotePath,
+    deleted: bool,
+    page_size: u32,
+    token: Option<&str>,
+) -> Result<Page<EntryInfo>, ClientError> {
+    if path.home().is_none() || matches!(session.start(path).await?, (Place::Way(_), _)) {
+        // There is one page, and no token for another.
+        if token.is_some() {
+            return Err(ClientError::WrongPageToken);
+        }
+        return Ok(Page { items: session.list(path, deleted).await?, next: None });
+    }
+    let directory = session.directory(path).await?;
+    let inode = directory.inode;
+    let mut listing = Listing::of(directory, attrs_and_head(), deleted, page_size);
+    if let Some(token) = token {
+        let token = ListToken::decode(token)
+            .filter(|token| token.directory == inode && token.deleted == deleted)
+            .ok_or(ClientError::WrongPageToken)?;
+        listing.resume(token.position, None);
+    }
+    let found = match listing.next_page(session).await {
+        Ok(page) => page.unwrap_or_default(),
+        Err(ListStop::SnapshotGone) => return Err(ClientError::ListingGone),
+        Err(ListStop::Failed(error)) => return Err(error),
+    };
+    let mut items = Vec::with_capacity(found.len());
+    for found in found.into_iter().filter(|found| !found.has_messages()) {
+        let (name, deleted) = (found.name.clone(), !found.is_live());
+        items.push(EntryInfo { name, deleted, stat: session.describe(&found)? });
+    }
+    items.sort_by(|one, other| one.name.cmp(&other.name));
+    let next = (!listing.ended)
+        .then(|| ListToken { directory: inode, deleted, position: listing.position() }.encode());
+    Ok(Page { items, next })
+}
+
+pub(crate) async fn mkdir(
+    session: &Session,
+    path: &RemotePath,
+    parents: bool,
+) -> Result<(), ClientError> {
+    session.mkdir_as(path, parents, (DIRECTORY_MODE, now_ns())).await
+}
+
+pub(crate) async fn rename(
+    session: &Session,
+    from: &RemotePath,
+    to: &RemotePath,
+    guards: &Guards,
+) -> Result<Vec<AccessEffect>, ClientError> {
+    if from == to {
+        return session.locate(from, nothing()).await?.live(from).map(|_| Vec::new());
+    }
+    if from.names().is_empty() {
+        return Err(ClientError::IsAHome { what: from.to_string() });
+    }
+    if from.contains(to) {
+        return Err(ClientError::IntoItself { what: from.to_string() });
+    }
+    if from.home() != to.home() && to.home().is_some() {
+        return Err(ClientError::CrossHome { what: from.to_string() });
+    }
+    let mut attempts = session.attempts(from.to_string());
+    loop {
+        let source = session.locate_to_link(from, guards.want(&guards.source)).await?;
+        let parent = Arc::clone(&source.parent);
+        let moved = source.live(from)?;
+        is_within_reach(&parent, from)?;
+        check_etag(guards.source.as_deref(), Some(&moved), from)?;
+        let target = session.locate_to_link(to, guards.want(&guards.target)).await?;
+        is_within_reach(&target.parent, to)?;
+        let current = target.current();
+        check_etag(guards.target.as_deref(), current, to)?;
+        let mut ops = Vec::new();
+        ops.extend(guards.source.as_ref().and_then(|_| required(&moved)));
+
+        if guards.target.is_some()
+            && let Some(required) = current.and_then(required)
+        {
+            ops.insert(0, required);
+        }
+        let name = Some((moved.key, moved.entry.clone(), moved.hash));
+        let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
+        match session.link(&source, Target { path: to, located: &target }, ops).await? {
+            Ok(effects) => return session.save_marks_if_due().await.map(|()| effects),
+            Err(
+                rejection @ (Rejection::NotEmpty
+                | Rejection::IsADirectory
+                | Rejection::NotADirectory),
+            ) => return Err(ClientError::rejected(rejection, &to.to_string())),
+            Err(rejection) => session.retry(&mut attempts, rejection, from).await?,
+        }
+    }
+}
+
+pub(crate) async fn remove(
+    session: &Session,
+    path: &RemotePath,
+    recursive: bool,
+    if_etag: Option<&str>,
+) -> Result<(), ClientError> {
+    if path.names().is_empty() {
+        return Err(ClientError::IsAHome { what: path.to_string() });
+    }
+    let only_files = |found: &Found| {
+        if found.kind() == Kind::Directory && !recursive {
+            return Err(ClientError::IsADirectory { what: path.to_string() });
+        }
+        Ok(())
+    };
+    session.remove_where(path, only_files, false, if_etag).await
+}
+
+pub(crate) async fn rmdir(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let only_directories = |found: &Found| {
+        if found.kind() != Kind::Directory {
+            return Err(ClientError::NotADirectory { what: path.to_string() });
+        }
+        Ok(())
+    };
+    session.remove_where(path, only_directories, true, None).await
+}
+
+pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let mut attempts = session.attempts(path.to_string());
+    loop {
+        let found = session.locate(path, nothing()).await?.found;
+        let found = found.ok_or_else(|| ClientError::not_found(path))?;
+        match found.entry.state {
+            EntryState::Live => return Err(ClientError::Exists { what: path.to_string() }),
+            EntryState::Moved { .. } => return Err(ClientError::not_found(path)),
+            EntryState::Deleted => {}
+        }
+        let leaf = EntryLeaf { state: EntryState::Live, ..found.entry.clone() };
+        let entry = Change { key: found.key, expected: Some(found.hash), leaf };
+        let op = PlannedOp::within(&found.vault, Op::Undelete { entry }, Vec::new());
+        match session.changes()?.apply(op).await? {
+            Ok(_) => return session.save_marks_if_due().await,
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
+        }
+    }
+}
+
+impl Guards {
+    /// What has to be known of a name to compare it with a guard.
+    fn want(&self, guard: &Option<String>) -> pb::Want {
+        if guard.is_some() { attrs_and_head() } else { nothing() }
+    }
+}
+
+/// What is shared by itself keeps its name: only who has access to the directory can change that.
+pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
+    if parent.is_out_of_reach() {
+        let what = format!("only people with access to the directory can move or remove {path}");
+        return Err(ClientError::Denied { what });
+    }
+    Ok(())
+}
+
+/// Checks that what stands under a name is still what the caller has seen; an empty guard: that there is nothing.
+pub(crate) fn check_etag(
+    guard: Option<&str>,
+    current: Option<&Found>,
+    path: &impl ToString,
+) -> Result<(), ClientError> {
+    let fits = match (guard, current) {
+        (None, _) | (Some(""), None) => true,
+        (Some(etag), Some(found)) => found.etag() == etag,
+        (Some(_), None) => false,
+    };
+    if fits { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
+}
+
+/// The op that makes the next one fail if a file has got another version meanwhile. A directory's name says it all.
+pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
+    let head = found.head.as_ref()?.hash;
+    let op = Op::Require { inode: found.inode(), head };
+    Some(PlannedOp::within(&found.vault, op, Vec::new()))
+}
+
+impl Session {
+    /// Applies an op with others before it on which it depends; gives its outcome.
+    pub(crate) async fn apply_guarded(
+        &self,
+        ops: Vec<PlannedOp>,
+    ) -> Result<OpOutcome, ClientError> {
+        let outcomes = self.changes()?.apply_together(ops).await?;
+        let refused = outcomes.iter().find(|outcome| outcome.is_err()).cloned();
+        refused.or_else(|| outcomes.last().cloned()).ok_or(ClientError::Stopped)
+    }
+
+    /// As [`Self::mkdir`], with this mode and time from the start. A directory that is there keeps its own.
+    pub(crate) async fn mkdir_as(
+        &self,
+        path: &RemotePath,
+        parents: bool,
+        attributes: (u32, i64),
+    ) -> Result<(), ClientError> {
+        if !parents {
+            let located = match self.locate_to_link(path, nothing()).await {
+                Err(ClientError::IsADirectory { what }) => {
+                    return Err(ClientError::Exists { what });
+                }
+                located => located?,
+            };
+            return self.make_directory(located, path, false, attributes).await.map(|_| ());
+        }
+        let (_, depth) = self.start(path).await?;
+        // What exists is found with one question; what is missing is made from there on.
+        match self.directory(path).await {
+            Ok(_) => return Ok(()),
+            Err(ClientError::NotFound { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        for at in path.prefixes().skip(depth + 1) {
+            let located = self.locate_to_link(&at, nothing()).await?;
+            let attributes = if at == *path { attributes } else { (DIRECTORY_MODE, now_ns()) };
+            self.make_directory(located, &at, true, attributes).await?;
+        }
+        self.save_marks_if_due().await
+    }
+
+    /// Makes a directory under a name; one that is there already is an error, unless it is welcome.
+    async fn make_directory(
+        &self,
+        mut located: Located,
+        path: &RemotePath,
+        existing_is_good: bool,
+        (mode, mtime_ns): (u32, i64),
+    ) -> Result<Arc<Directory>, ClientError> {
+        let what = path.to_string();
+        let mut attempts = self.attempts(path.to_string());
+        loop {
+            let mut former = None;
+            if let Some(found) = &located.found {
+                former = Some(found.hash);
+                match (found.is_live(), found.directory()) {
+                    (true, Some(directory)) if existing_is_good => {
+                        return Ok(Arc::clone(directory));
+                    }
+                    (true, None) if existing_is_good => {
+                        found.secret.keys()?;
+                        return Err(ClientError::NotADirectory { what });
+                    }
+                    (true, _) => return Err(ClientError::Exists { what }),
+                    (false, _) => {}
+                }
+            }
+            let (directory, op) =
+                self.new_directory(&located.parent, &located.name, former, mode, mtime_ns);
+            match self.changes()?.apply(op).await? {
+                Ok(_) => return Ok(directory),
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
+            located = self.locate_to_link(path, nothing()).await?;
+        }
+    }
+
+    /// A new directory and the op that makes it.
+    pub(crate) fn new_directory(
+        &self,
+        parent: &Directory,
+        name: &FileName,
+        former: Option<LeafHash>,
+        mode: u32,
+        mtime_ns: i64,
+    ) -> (Arc<Directory>, PlannedOp) {
+        let (cluster, padding) = (self.connection().cluster, parent.vault.padding());
+        let write = write_id();
+        let inode = parent.secret.inode_for(&write);
+        let secret = ChildSecret::Directory(parent.secret.directory_for(&write));
+        let (entry, sealed_name) = seal_entry(
+            &cluster,
+            parent,
+            name,
+            (inode, Kind::Directory),
+            &Wrapped::Key(FIRST_KEY, &secret),
+            0,
+        );
+        let attrs = plain_attrs(mode, mtime_ns);
+        let (attrs, sealed) =
+            seal_attributes(&cluster, inode, Keys::New(secret.object_key()), &attrs, padding);
+        let key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(name) };
+        let op = Op::Create {
+            entry: Change { key, expected: former, leaf: entry },
+            attrs: Change { key: inode, expected: None, leaf: attrs },
+            head: None,
+        };
+        let secret = parent.secret.directory_for(&write);
+        let op = PlannedOp::within(&parent.vault, op, vec![sealed_name, sealed]);
+        (Arc::new(Directory::new(inode, secret, &parent.vault)), op)
+    }
+
+    async fn remove_where(
+        &self,
+        path: &RemotePath,
+        check: impl Fn(&Found) -> Result<(), ClientError>,
+        only_empty: bool,
+        if_etag: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let want = if if_etag.is_some() { attrs_and_head() } else { nothing() };
+        let mut attempts = self.attempts(path.to_string());
+        loop {
+            let located = self.locate(path, want).await?;
+            let parent = Arc::clone(&located.parent);
+            let found = located.live(path)?;
+            is_within_reach(&parent, path)?;
+            check(&found)?;
+            check_etag(if_etag, Some(&found), path)?;
+            let leaf = EntryLeaf { state: EntryState::Deleted, ..found.entry.clone() };
+            let entry = Change { key: found.key, expected: Some(found.hash), leaf };
+            let op = PlannedOp::within(&parent.vault, Op::Remove { entry, only_empty }, Vec::new());
+            let required = if_etag.and_then(|_| required(&found));
+            match self.apply_guarded(required.into_iter().chain([op]).collect()).await? {
+                Ok(_) => return self.save_marks_if_due().await,
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
+        }
+    }
+
+    /// The homes that the user can see something of.
+    async fn list_homes(&self) -> Result<Vec<EntryInfo>, ClientError> {
+        let file_name = |name: &UserName| {
+            let name = name.as_str();
+            name.parse().map_err(|why| ClientError::invalid_name(name, why))
+        };
+        let own = self.stat_root(self.own_home()).await?;
+        let mut homes =
+            vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own }];
+        self.forget_shares();
+        let roots = self.listed_roots().await?;
+        let roots = roots.iter().filter(|root| !root.has_messages());
+        let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
+        for owner in others {
+            homes.push(EntryInfo { name: file_name(owner)?, deleted: false, stat: top() });
+        }
+        homes.sort_by(|one, other| one.name.cmp(&other.name));
+        Ok(homes)
+    }
+
+    /// The names in somebody's home that lead to what is shared with the user.
+    async fn list_way(
+        &self,
+        path: &RemotePath,
+        names: BTreeSet<FileName>,
+    ) -> Result<Vec<EntryInfo>, ClientError> {
+        let mut entries = Vec::with_capacity(names.len());
+        for name in names {
+            let below = path.join(name.clone());
+            let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
+            let stat = match Box::pin(self.stat(&below)).await {
+                // Two shares have this path.
+                Err(ClientError::Denied { .. }) => top(),
+                stat => stat?,
+            };
+            entries.push(EntryInfo { name, deleted: false, stat });
+        }
+        Ok(entries)
+    }
+
+    /// What is known about a verified name.
+    pub(crate) fn describe(&self, found: &Found) -> Result<Stat, ClientError> {
+        let (cluster, inode) = (&self.connection().cluster, found.inode());
+        let mut stat = Stat {
+            inode: Some(inode),
+            kind: found.kind(),
+            mode: 0,
+            mtime_ns: 0,
+            length: 0,
+            version: 0,
+            class: None,
+            target: None,
+            etag: Some(found.etag()),
+        };
+        if let Some(attrs) = &found.attrs {
+            let attrs = open_attributes(cluster, inode, found.secret.keys()?, attrs)?;
+            (stat.mode, stat.mtime_ns) = (attrs.mode.bits(), attrs.mtime_ns);
+        }
+        if let (Secret::File(key), Some(head)) = (&found.secret, &found.head) {
+            let info = open_version_info(cluster, inode, key, head)?;
+            (stat.length, stat.version) = (info.length, found.version());
+            if found.kind() == Kind::Symlink {
+                stat.target = info.inline.map(|target| target.to_vec());
+            } else {
+                stat.mtime_ns = info.mtime_ns;
+                stat.class = Some(head.leaf.class);
+            }
+        }
+        Ok(stat)
+    }
+
+    async fn stat_root(&self, root: &Directory) -> Result<Stat, ClientError> {
+        let attrs = self.attrs_of(root.inode, &root.vault).await?;
+        let key = Keys::Directory(root);
+        let attrs = open_attributes(&self.connection().cluster, root.inode, key, &attrs)?;
+        Ok(Stat {
+            inode: Some(root.inode),
+            mode: attrs.mode.bits(),
+            mtime_ns: attrs.mtime_ns,
+            ..top()
+        })
+    }
+}
+
+/// Part of a listing, and how to go on.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Page<T> {
+    /// What is on it.
+    pub items: Vec<T>,
+    /// For the next one; none on the last.
+    pub next: Option<String>,
+}
+
+/// How a listing of a directory goes on. It holds nothing that its user may not know, and what is
+/// changed in it is noticed as if a server had changed it.
+#[derive(BorshSerialize, BorshDeserialize)]
+struct ListToken {
+    directory: InodeId,
+    deleted: bool,
+    position: Position,
+}
+
+impl ListToken {
+    fn encode(&self) -> String {
+        hex::encode(encode(&(LIST_TOKEN, self)))
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let (kind, token): (u8, Self) = decode("page token", &hex::decode(text).ok()?).ok()?;
+        Some(token).filter(|_| kind == LIST_TOKEN)
+    }
+}
+
+/// `/` itself, which is stored nowhere.
+fn top() -> Stat {
+    Stat {
+        inode: None,
+        kind: Kind::Directory,
+        mode: 0o555,
+        mtime_ns: 0,
+        length: 0,
+        version: 0,
+        class: None,
+        target: None,
+        etag: None,
+    }
+}

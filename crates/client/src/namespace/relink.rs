@@ -1,0 +1,318 @@
+//! Giving a file or directory another name, or a name again. In another vault it gets a new key, and so do the shares inside it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coffer_crypto::wrap::FormerContext;
+use coffer_model::access::FormerKey;
+use coffer_model::id::PrincipalId;
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
+use coffer_model::op::{Change, Op, Rejection};
+
+use crate::history::versions::tombstone;
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::{Found, Wrapped, child_secret, seal_entry};
+use crate::metadata::verify::{Current, Vault};
+use crate::namespace::acl::rotate::deferred;
+use crate::namespace::resolve::{Located, join, nothing};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// How often a displaced file is put back while access to its directory keeps changing.
+const PUT_BACK_ATTEMPTS: u32 = 8;
+
+/// The users and groups who lost or gained access to a path through a move or a restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AccessEffect {
+    /// The file or directory.
+    pub path: RemotePath,
+    /// Who lost access.
+    pub lost: Vec<UserName>,
+    /// Who gained access.
+    pub gained: Vec<UserName>,
+}
+
+/// The effects of a link that was applied, or why it was rejected.
+pub(crate) type Linked = Result<Vec<AccessEffect>, Rejection>;
+
+/// The name that something is to get.
+#[derive(Clone, Copy)]
+pub(crate) struct Target<'a> {
+    pub(crate) path: &'a RemotePath,
+    pub(crate) located: &'a Located,
+}
+
+impl Session {
+    /// Links `source` as a rename does. The `guards` precede the link in its bundle.
+    pub(crate) async fn link(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        guards: Vec<PlannedOp>,
+    ) -> Result<Linked, ClientError> {
+        let expected = target.located.found.as_ref().map(|found| found.hash);
+        self.link_after(source, target, guards, expected).await
+    }
+
+    /// The same, but whatever has the name goes to the trash in the same bundle. It is put back if the link is rejected.
+    pub(crate) async fn link_displacing(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        mut guards: Vec<PlannedOp>,
+    ) -> Result<Linked, ClientError> {
+        let Some(displaced) = target.located.current() else {
+            let expected = target.located.found.as_ref().map(|found| found.hash);
+            return self.link_restoring(source, target, guards, expected).await;
+        };
+        let (leaf, removed) = tombstone(&self.connection().cluster, displaced);
+        let entry = Change { key: displaced.key, expected: Some(displaced.hash), leaf };
+        let parent = &target.located.parent;
+        guards.push(PlannedOp::within(
+            &parent.vault,
+            Op::Remove { entry, only_empty: false },
+            Vec::new(),
+        ));
+        let linked = self.link_restoring(source, target, guards, Some(removed)).await?;
+        if linked.is_ok() {
+            return Ok(linked);
+        }
+        for _ in 0..PUT_BACK_ATTEMPTS {
+            self.forget_shares();
+            let located = self.locate_to_link(target.path, nothing()).await?;
+            if located.found.as_ref().is_none_or(|found| found.hash != removed) {
+                return Ok(linked);
+            }
+            let op =
+                self.link_op(&self.current(parent, displaced).await?, &located, Some(removed))?;
+            self.changes()?.apply(op).await?.ok();
+        }
+        Err(ClientError::Refused {
+            detail: format!("{} could not be replaced and is in the trash", target.path),
+        })
+    }
+
+    /// Servers treat every key inside a removed directory of a share as exposed, so such a source gets a new key. The directory
+    /// may have been removed only just now, by the `guards` or by another part of the same restore.
+    async fn link_restoring(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        guards: Vec<PlannedOp>,
+        expected: Option<LeafHash>,
+    ) -> Result<Linked, ClientError> {
+        match self.link_after(source, target, guards, expected).await? {
+            Err(Rejection::KeysStale) if !source.found.is_exposed => {
+                let exposed = Current {
+                    parent: Arc::clone(&source.parent),
+                    found: Found { is_exposed: true, ..source.found.clone() },
+                    name: source.name.clone(),
+                    live_in: source.live_in.clone(),
+                };
+                Box::pin(self.link_after(&exposed, target, Vec::new(), expected)).await
+            }
+            linked => Ok(linked),
+        }
+    }
+
+    async fn link_after(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        mut ops: Vec<PlannedOp>,
+        expected: Option<LeafHash>,
+    ) -> Result<Linked, ClientError> {
+        let (from, into) = (&source.parent.vault, &target.located.parent.vault);
+        let crosses = from.inode() != into.inode();
+        if target.located.parent.is_exposed {
+            return Ok(Err(Rejection::Denied));
+        }
+        // The user may be able to open these only through the vault that they are about to leave.
+        let shares = if crosses || source.live_in.is_none() {
+            self.shares_in(&source.found, target.path).await?
+        } else {
+            Vec::new()
+        };
+        let mut reparented = Vec::new();
+        for (_, share) in &shares {
+            if (crosses || share.vault.has_new_parent()) && self.is_in_place(share).await? {
+                reparented.push(share);
+            }
+        }
+        let effects = self.effects(source, target, &shares).await?;
+        ops.push(self.link_op(source, target.located, expected)?);
+        if let Err(rejection) = self.apply_guarded(ops).await? {
+            return Ok(Err(rejection));
+        }
+        for share in reparented {
+            self.reparent(share, from, into).await?;
+        }
+        for (path, _) in &shares {
+            deferred(self.place_rotated(path, nothing()).await)?;
+        }
+        if !shares.is_empty() {
+            self.forget_shares();
+        }
+        Ok(Ok(effects))
+    }
+
+    /// The shares at and below `found` that the user can open, outermost first, with their paths once `found` is at `to`.
+    pub(crate) async fn shares_in(
+        &self,
+        found: &Found,
+        to: &RemotePath,
+    ) -> Result<Vec<(RemotePath, Found)>, ClientError> {
+        let mut shares =
+            Vec::from_iter(found.entry.is_vault_root().then(|| (to.clone(), found.clone())));
+        if found.directory().is_some() {
+            let below = match self.shares_below(found.inode()).await {
+                Err(ClientError::OtherRelease) => Vec::new(),
+                below => below?,
+            };
+            for share in below {
+                let depth =
+                    share.inodes.iter().rev().take_while(|inode| **inode != found.inode()).count();
+                let names = share.path.names();
+                let path = names[names.len() - depth..]
+                    .iter()
+                    .try_fold(to.clone(), |path, name| join(&path, name))?;
+                shares.extend(share.entry.map(|(_, found)| (path, found)));
+            }
+        }
+        shares.retain(|(_, share)| !share.is_closed());
+        Ok(shares)
+    }
+
+    async fn effects(
+        &self,
+        source: &Current,
+        target: Target<'_>,
+        shares: &[(RemotePath, Found)],
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        let (moved, into) = (&source.found, &target.located.parent.vault);
+        let vault = self.vault_with_list(moved).await?;
+        let mut after =
+            self.listed_on(vault.counting().take(usize::from(moved.entry.is_vault_root())));
+        if !moved.entry.is_vault_root() || vault.shared().is_some_and(|list| !list.leaf.restricted)
+        {
+            after.extend(self.listed_on(into.counting()));
+        }
+        let mut before = self.listed_on(vault.counting());
+        if source.live_in.is_none() {
+            // Its own list gives no access while it is in the trash.
+            before = &(&before & &after) & &self.listed_on(source.parent.vault.counting());
+        }
+        let (mut lost, mut gained) = (&before - &after, &after - &before);
+        if let Some(replaced) = target.located.current() {
+            let replaced = self.vault_with_list(replaced).await?;
+            let before = self.listed_on(replaced.counting());
+            lost.extend(&before - &after);
+            gained.extend(&after - &before);
+        }
+        let mut changes = vec![(target.path.clone(), lost, gained)];
+        for (path, share) in
+            shares.iter().filter(|(path, _)| source.live_in.is_none() && path != target.path)
+        {
+            changes.push((
+                path.clone(),
+                BTreeSet::new(),
+                &self.listed_on(share.vault.counting().take(1)) - &after,
+            ));
+        }
+        let mut effects = Vec::new();
+        for (path, lost, gained) in changes {
+            if !lost.is_empty() || !gained.is_empty() {
+                effects.push(AccessEffect {
+                    path,
+                    lost: self.sorted_names(&lost).await?,
+                    gained: self.sorted_names(&gained).await?,
+                });
+            }
+        }
+        Ok(effects)
+    }
+
+    /// A group's admin may move a restricted folder that they cannot open.
+    async fn vault_with_list(&self, found: &Found) -> Result<Arc<Vault>, ClientError> {
+        if found.is_closed() && self.administers_home(&found.vault) {
+            match self.connection().lists_at(found.inode(), found.vault.home()).await {
+                // A server of the previous release.
+                Err(ClientError::Denied { .. }) => {}
+                lists => return lists,
+            }
+        }
+        Ok(Arc::clone(&found.vault))
+    }
+
+    /// The other users and groups on these lists. A group stands for the members of its home.
+    fn listed_on<'a>(&self, vaults: impl Iterator<Item = &'a Vault>) -> BTreeSet<PrincipalId> {
+        let (mut listed, now) = (BTreeSet::new(), self.connection().clock.now());
+        for list in vaults.filter_map(Vault::shared) {
+            let members =
+                list.members.iter().filter(|member| member.is_active(now) && !list.is_group);
+            listed.extend(
+                members
+                    .map(|member| member.principal)
+                    .chain(list.is_group.then_some(list.leaf.owner)),
+            );
+        }
+        listed.remove(&self.principal());
+        listed
+    }
+
+    async fn sorted_names(
+        &self,
+        ids: &BTreeSet<PrincipalId>,
+    ) -> Result<Vec<UserName>, ClientError> {
+        let people = self.principals(&Vec::from_iter(ids.iter().copied())).await?;
+        let mut names: Vec<UserName> = people.into_iter().map(|who| who.name).collect();
+        names.sort();
+        Ok(names)
+    }
+
+    /// The op that links `source` under a name that holds the leaf `expected`.
+    fn link_op(
+        &self,
+        source: &Current,
+        target: &Located,
+        expected: Option<LeafHash>,
+    ) -> Result<PlannedOp, ClientError> {
+        let (cluster, adopted_at) = (self.connection().cluster, self.connection().seen.revision());
+        let (Current { parent: was_in, found, .. }, Located { parent, name, .. }) =
+            (source, target);
+        let inode = (found.inode(), found.kind());
+        let seal =
+            |wrapped: &Wrapped<'_>| seal_entry(&cluster, parent, name, inode, wrapped, adopted_at);
+        // The root of a vault has its key in its access record.
+        let is_root = found.entry.is_vault_root();
+        let rotates = found.is_exposed && !is_root || was_in.vault.inode() != parent.vault.inode();
+        let mut former = None;
+        let (leaf, sealed_name) = if is_root {
+            seal(&Wrapped::VaultRoot)
+        } else {
+            let (generation, secret) = child_secret(&cluster, was_in, &found.entry)?;
+            if rotates {
+                let (next, new) = (generation.saturating_add(1), secret.object_key().renewed());
+                let context = FormerContext { cluster, inode: found.inode(), generation: next };
+                let sealed = new.wrap_former(&context, secret.object_key())?;
+                former = Some(FormerKey { generation, sealed });
+                seal(&Wrapped::Key(next, &new))
+            } else {
+                seal(&Wrapped::Key(generation, &secret))
+            }
+        };
+        let key = EntryKey { directory: parent.inode, tag: parent.secret.name_tag(name) };
+        let to = Change { key, expected, leaf };
+        let from = source.name.clone().map(|(from, current, hash)| {
+            let leaf = EntryLeaf { state: EntryState::Moved { to: key }, ..current };
+            Change { key: from, expected: Some(hash), leaf }
+        });
+        let op = match from {
+            _ if rotates => Op::Move { from, to, former },
+            Some(from) => Op::Rename { from, to },
+            None => Op::Undelete { entry: to },
+        };
+        Ok(PlannedOp::within(&parent.vault, op, vec![sealed_name]).and_within(&was_in.vault))
+    }
+}

@@ -1,0 +1,257 @@
+//! From paths to inodes. A path whose directories were met before takes one question: the tags of all
+//! its names are computed from remembered keys. What comes back is verified step by step, and a
+//! directory that has been replaced meanwhile is noticed, for its inode is another.
+
+mod start;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coffer_model::id::NameTag;
+use coffer_model::name::{FileName, RemotePath};
+use coffer_proto::v1 as pb;
+
+use crate::metadata::inode::{Directory, Found, Secret};
+use crate::metadata::verify::Vault;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// What is wanted beyond the name.
+pub(crate) fn nothing() -> pb::Want {
+    pb::Want::default()
+}
+
+/// Mode, times, and the current version without slots.
+pub(crate) fn attrs_and_head() -> pb::Want {
+    pb::Want { attrs: true, head: true, ..pb::Want::default() }
+}
+
+/// The slots of a small file as well.
+pub(crate) fn all_of_a_small_file() -> pb::Want {
+    pb::Want { to_slot: SMALL_FILE_SLOTS, share_tickets: true, ..attrs_and_head() }
+}
+
+/// Slots that come along with a name: one page of the manifest.
+pub(crate) const SMALL_FILE_SLOTS: u64 = 64;
+
+/// Where a path leads.
+pub(crate) enum Place {
+    /// `/`, which is not stored anywhere.
+    Top,
+    /// The root of a home, or a directory that is shared by itself.
+    Home(Arc<Directory>),
+    /// In somebody's home, above what is shared with the user: the names that lead there.
+    Way(BTreeSet<FileName>),
+    /// A name in a directory.
+    Name(Box<Located>),
+}
+
+impl Place {
+    /// The name, for an operation that cannot apply to a home or to the root of a share.
+    pub(crate) fn named(self, path: &RemotePath) -> Result<Located, ClientError> {
+        match self {
+            Self::Name(located) => Ok(*located),
+            Self::Top | Self::Home(_) | Self::Way(_) => {
+                Err(ClientError::IsADirectory { what: path.to_string() })
+            }
+        }
+    }
+
+    /// The keys and the vault of the file or directory there.
+    pub(crate) fn opened(&self, path: &RemotePath) -> Result<(Secret, Arc<Vault>), ClientError> {
+        match self {
+            Self::Home(root) => Ok((Secret::Directory(Arc::clone(root)), Arc::clone(&root.vault))),
+            Self::Name(located) => {
+                let found = located.current().ok_or_else(|| ClientError::not_found(path))?;
+                Ok((found.secret.clone(), Arc::clone(&found.vault)))
+            }
+            Self::Top | Self::Way(_) => {
+                Err(ClientError::Denied { what: format!("{path} is not shared with you") })
+            }
+        }
+    }
+}
+
+/// A name in a directory that exists.
+pub(crate) struct Located {
+    pub(crate) parent: Arc<Directory>,
+    pub(crate) name: FileName,
+    /// What stands under the name: live, a tombstone, or nothing.
+    pub(crate) found: Option<Found>,
+}
+
+impl Located {
+    /// The live entry under the name.
+    pub(crate) fn current(&self) -> Option<&Found> {
+        self.found.as_ref().filter(|found| found.is_live())
+    }
+
+    /// What stands under the name, if it is live.
+    pub(crate) fn live(self, path: &RemotePath) -> Result<Found, ClientError> {
+        self.found.filter(Found::is_live).ok_or_else(|| ClientError::not_found(path))
+    }
+}
+
+impl Session {
+    /// Finds what a path leads to. Everything but the last name must exist.
+    pub(crate) async fn place(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Place, ClientError> {
+        match self.place_by_known_keys(path, want).await {
+            // The keys of what is shared have been renewed since they were asked for.
+            Err(ClientError::Conflict { .. }) => {
+                self.forget_shares();
+                self.place_by_known_keys(path, want).await
+            }
+            place => place,
+        }
+    }
+
+    async fn place_by_known_keys(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Place, ClientError> {
+        match (self.start_for(path, want).await?, path.names().last()) {
+            ((Place::Home(root), depth), Some(last)) if depth < path.names().len() => {
+                let (parent, found) = self.walk(root, path, depth, want).await?;
+                Ok(Place::Name(Box::new(Located { parent, name: last.clone(), found })))
+            }
+            ((place, _), _) => Ok(place),
+        }
+    }
+
+    /// From where a path is followed, and how many of its names lead there.
+    pub(crate) async fn start(&self, path: &RemotePath) -> Result<(Place, usize), ClientError> {
+        self.start_for(path, nothing()).await
+    }
+
+    async fn start_for(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<(Place, usize), ClientError> {
+        let Some(home) = path.home() else { return Ok((Place::Top, 0)) };
+        if home == self.name() {
+            return Ok((Place::Home(Arc::clone(self.own_home())), 0));
+        }
+        Box::pin(self.start_in_share(path, want)).await
+    }
+
+    /// Finds a name that must lie below a home.
+    pub(crate) async fn locate(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Located, ClientError> {
+        self.place(path, want).await?.named(path)
+    }
+
+    /// Finds a directory that must exist.
+    pub(crate) async fn directory(&self, path: &RemotePath) -> Result<Arc<Directory>, ClientError> {
+        match self.place(path, nothing()).await? {
+            Place::Top => Err(ClientError::Denied { what: "`/` belongs to nobody".to_owned() }),
+            Place::Home(root) => Ok(root),
+            Place::Way(_) => {
+                let what = format!("only some of what is in {path} is shared with you");
+                Err(ClientError::Denied { what })
+            }
+            Place::Name(located) => {
+                let found = located.live(path)?;
+                match found.secret {
+                    Secret::Directory(directory) => Ok(directory),
+                    Secret::File(_) => Err(ClientError::NotADirectory { what: path.to_string() }),
+                    Secret::Closed => {
+                        Err(ClientError::Denied { what: format!("{path} is not shared with you") })
+                    }
+                }
+            }
+        }
+    }
+
+    /// Follows the names of a path that come after the first `done`, from where those lead: the directory of the last one, and
+    /// what stands under it.
+    async fn walk(
+        &self,
+        root: Arc<Directory>,
+        path: &RemotePath,
+        mut done: usize,
+        want: pb::Want,
+    ) -> Result<(Arc<Directory>, Option<Found>), ClientError> {
+        let names = path.names();
+        let mut at = root;
+        // Each turn takes at least one step.
+        loop {
+            let guess = self.guess(&at, &names[done..]);
+            let complete = done + guess.tags.len() == names.len();
+            let wanted = if complete { want } else { nothing() };
+            let mut steps =
+                self.follow_tags(&at, &guess.tags, &guess.directories, wanted).await?.into_iter();
+            for number in 0..guess.tags.len() {
+                let last = done + 1 == names.len();
+                let Some((parent, found)) = steps.next() else {
+                    return if last { Ok((at, None)) } else { Err(missing(path, done)) };
+                };
+                if last {
+                    self.remember(&found);
+                    return Ok((parent, Some(found)));
+                }
+                if !found.is_live() {
+                    return Err(missing(path, done));
+                }
+                let next = found.directory().cloned();
+                self.remember(&found);
+                if matches!(found.secret, Secret::Closed) {
+                    let what = format!("{} is not shared with you", above(path, done));
+                    return Err(ClientError::Denied { what });
+                }
+                at = next.ok_or_else(|| ClientError::NotADirectory { what: above(path, done) })?;
+                done += 1;
+                if guess.directories.get(number).is_some_and(|guessed| *guessed != at.inode) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// The tags of as many names as remembered keys reach, at least one.
+    fn guess(&self, from: &Arc<Directory>, names: &[FileName]) -> Guess {
+        let mut guess = Guess { tags: Vec::new(), directories: Vec::new() };
+        let mut at = Arc::clone(from);
+        for name in names {
+            let tag = at.secret.name_tag(name);
+            guess.tags.push(tag);
+            let Some(next) = self.remembered(at.inode, tag) else { break };
+            guess.directories.push(next.inode);
+            at = next;
+        }
+        guess
+    }
+}
+
+/// Tags of names, and the directories they were guessed to lead to.
+struct Guess {
+    tags: Vec<NameTag>,
+    directories: Vec<coffer_model::id::InodeId>,
+}
+
+/// The first names of a path, up to the one at `last`.
+fn above(path: &RemotePath, last: usize) -> String {
+    let mut shown = format!("/{}", path.home().map_or("", |home| home.as_str()));
+    for name in path.names().iter().take(last + 1) {
+        shown.push('/');
+        shown.push_str(name.as_str());
+    }
+    shown
+}
+
+fn missing(path: &RemotePath, at: usize) -> ClientError {
+    ClientError::not_found(above(path, at))
+}
+
+/// The path of a name in a directory.
+pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
+    directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
+}

@@ -1,0 +1,87 @@
+//! What a home uses and may use. It is the word of a server: nobody signs it, it is a help and no promise.
+
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::UserName;
+use coffer_proto::v1 as pb;
+
+use crate::session::Session;
+use crate::transport::{Credentials, Transport};
+use crate::types::error::ClientError;
+
+/// A home, what it uses and what it may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HomeUsage {
+    /// Its root.
+    pub home: InodeId,
+    /// Bytes of all versions, sealed, also of what was deleted and is not purged yet.
+    pub used_bytes: u64,
+    /// Bytes it may use; none: without a limit.
+    pub quota_bytes: Option<u64>,
+    /// Files, directories and symlinks, deleted ones included until they are purged.
+    pub used_inodes: u64,
+    /// Chunks that versions name.
+    pub used_rows: u64,
+}
+
+impl Session {
+    /// The usage and quota of the user's own home, or of a group that the user is a member of.
+    pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
+        let connection = self.connection();
+        let answer = find(&*connection.transport, Some(&connection.credentials), name).await?;
+        let (home, is_own) = (home_in(&answer)?, name == self.name());
+        // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
+        // gateway that does not forward the session causes that.
+        if answer.used_inodes == 0 {
+            let what =
+                format!("the quota of {name} (you can see your own and those of your groups)");
+            return Err(if is_own {
+                ClientError::OtherRelease
+            } else {
+                ClientError::Denied { what }
+            });
+        }
+        if is_own && home != self.own_home().inode {
+            return Err(ClientError::tampered("the usage of another home"));
+        }
+        Ok(HomeUsage {
+            home,
+            used_bytes: answer.used_bytes,
+            quota_bytes: answer.quota_bytes,
+            used_inodes: answer.used_inodes,
+            used_rows: answer.used_rows,
+        })
+    }
+}
+
+/// The root of a user's home, which anybody may ask for.
+pub(crate) async fn home_of(
+    transport: &dyn Transport,
+    name: &UserName,
+) -> Result<InodeId, ClientError> {
+    home_in(&find(transport, None, name).await?)
+}
+
+/// The id of a user, which anybody may ask for.
+pub(crate) async fn principal_of(
+    transport: &dyn Transport,
+    name: &UserName,
+) -> Result<PrincipalId, ClientError> {
+    let answer = find(transport, None, name).await?;
+    // A server of an earlier release does not say it.
+    PrincipalId::try_from(answer.principal.as_ref()).map_err(|_| ClientError::OtherRelease)
+}
+
+async fn find(
+    transport: &dyn Transport,
+    session: Option<&Credentials>,
+    name: &UserName,
+) -> Result<pb::FindHomeResponse, ClientError> {
+    let request = pb::FindHomeRequest { name: name.as_str().to_owned() };
+    let answer = transport.find_home(session, request).await;
+    answer.map_err(|status| ClientError::of_status(&status))
+}
+
+fn home_in(answer: &pb::FindHomeResponse) -> Result<InodeId, ClientError> {
+    InodeId::try_from(answer.home.as_ref())
+        .map_err(|_| ClientError::tampered("a home's id that is none"))
+}

@@ -1,0 +1,104 @@
+//! What every write goes through. Before it encrypts anything, it resolves its path here, which rotates the keys that a revoked
+//! user may know. When its op is rejected, it asks here whether to try again.
+
+use coffer_model::name::RemotePath;
+use coffer_model::op::Rejection;
+use coffer_proto::v1 as pb;
+
+use crate::metadata::inode::{Directory, Found};
+use crate::namespace::resolve::{Located, Place};
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::util::conflict::ConflictRetry;
+
+/// How often one write starts rotating again because access keeps changing.
+const ROTATION_ATTEMPTS: u32 = 32;
+
+impl Session {
+    /// Resolves a path whose content, attributes or access list are to change.
+    pub(crate) async fn place_to_change(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Place, ClientError> {
+        let place = self.place_rotated(path, want).await?;
+        let is_exposed = match &place {
+            Place::Home(root) => root.is_exposed,
+            Place::Name(it) => it.current().map_or(it.parent.is_exposed, |found| found.is_exposed),
+            Place::Top | Place::Way(_) => false,
+        };
+        // The user may not rotate the key, and so may not write.
+        if is_exposed { Err(ClientError::Denied { what: path.to_string() }) } else { Ok(place) }
+    }
+
+    /// The same for a name below a home.
+    pub(crate) async fn locate_to_change(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Located, ClientError> {
+        self.place_to_change(path, want).await?.named(path)
+    }
+
+    /// Resolves a name that is to be created, moved or replaced. The key of what it leads to is not used.
+    pub(crate) async fn locate_to_link(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Located, ClientError> {
+        let located = self.place_rotated(path, want).await?.named(path)?;
+        if located.parent.is_exposed && located.current().is_none() {
+            return Err(ClientError::Denied { what: path.to_string() });
+        }
+        Ok(located)
+    }
+
+    /// Resolves a path after rotating the exposed keys along it, as far as the user may.
+    pub(crate) async fn place_rotated(
+        &self,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Place, ClientError> {
+        for _ in 0..ROTATION_ATTEMPTS {
+            let place = self.place(path, want).await?;
+            let is_due = match &place {
+                Place::Home(root) => self.needs_rotation(root, None),
+                Place::Name(located) => self.needs_rotation(&located.parent, located.current()),
+                Place::Top | Place::Way(_) => false,
+            };
+            if !is_due {
+                return Ok(place);
+            }
+            Box::pin(self.rotate_along(path)).await?;
+        }
+        Err(ClientError::Conflict { what: path.to_string() })
+    }
+
+    /// Whether a write to a directory that was opened earlier must resolve its path first.
+    pub(crate) fn must_resolve(&self, parent: &Directory, found: Option<&Found>) -> bool {
+        let found = found.filter(|found| found.is_live());
+        found.map_or(parent.is_exposed, |found| found.is_exposed)
+            || self.needs_rotation(parent, found)
+    }
+
+    fn needs_rotation(&self, parent: &Directory, found: Option<&Found>) -> bool {
+        self.is_rotation_due(&parent.vault, parent.is_exposed)
+            || found.is_some_and(|found| self.is_rotation_due(&found.vault, found.is_exposed))
+    }
+
+    /// Waits for another attempt if an op was rejected over something that has changed since it was planned; fails otherwise.
+    pub(crate) async fn retry(
+        &self,
+        attempts: &mut ConflictRetry,
+        rejection: Rejection,
+        path: &RemotePath,
+    ) -> Result<(), ClientError> {
+        match rejection {
+            Rejection::Conflict { .. } | Rejection::ReceiptsExpired => {}
+            Rejection::AccessChanged | Rejection::KeysStale => self.forget_shares(),
+            Rejection::NotFound if attempts.allows_missing() => self.forget_shares(),
+            rejection => return Err(ClientError::rejected(rejection, &path.to_string())),
+        }
+        attempts.next_attempt().await
+    }
+}

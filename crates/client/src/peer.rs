@@ -1,0 +1,6 @@
+//! Features between users and their machines: presence, lending, publishing and messages.
+
+pub(crate) mod lend;
+pub(crate) mod messages;
+pub(crate) mod presence;
+pub(crate) mod published;

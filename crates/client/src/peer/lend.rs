@@ -1,0 +1,247 @@
+//! Whole sealed copies of files, for a machine that lends disk space. They make reads faster, and bring back what the storage
+//! nodes have lost; the cluster never counts on them.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use coffer_crypto::content::INLINE_BYTES_MAX;
+use coffer_model::chunk::SealedChunk;
+use coffer_model::id::InodeId;
+use coffer_model::manifest::SlotChunk;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+
+use crate::chunk::transfer::Fetched;
+use crate::file::reader::Content;
+use crate::file::upload::blocking;
+use crate::local::cache::ChunkCache;
+use crate::session::{Session, Stat};
+use crate::types::error::ClientError;
+use crate::util::rate_limit::RateLimit;
+
+/// More than a chunk is longer than what is sealed in it.
+const SEALED_MORE: u64 = 256;
+
+/// What came of copying folders.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Lent {
+    /// Files that are here as a whole.
+    pub files: u64,
+    /// Files that are not, because there is no room or a chunk is not to be had.
+    pub missing: u64,
+    /// Chunks that the storage nodes had lost, and have again.
+    pub restored: u64,
+}
+
+/// How files are copied.
+#[derive(Clone, Copy, Debug)]
+pub struct LendOptions {
+    /// Whether the storage nodes are asked for each chunk, and given what they have lost.
+    pub restores: bool,
+    /// How many bytes are fetched each second at most; 0: as many as come.
+    pub bytes_per_second: u64,
+}
+
+/// Whether a file fits.
+enum Room {
+    Enough,
+    /// `has_some` says that some of its chunks are here.
+    Lacking {
+        has_some: bool,
+    },
+}
+
+/// One walk through all lent folders.
+struct Round<'a> {
+    cache: &'a Arc<ChunkCache>,
+    restores: bool,
+    limit: RateLimit,
+    lent: Lent,
+    /// The versions that were met.
+    current: HashSet<(InodeId, u64)>,
+    /// Files whose current version is not here as a whole. The copies of former ones may hold some of its chunks.
+    unfinished: HashSet<InodeId>,
+}
+
+impl Round<'_> {
+    /// Notes a file, and says whether there is nothing to do for it: what is short travels with its name, and what is here is not
+    /// asked for again.
+    async fn has(&mut self, stat: &Stat) -> Result<bool, ClientError> {
+        if stat.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
+            return Ok(true);
+        }
+        let (Some(inode), version) = (stat.inode, stat.version) else { return Ok(false) };
+        self.current.insert((inode, version));
+        let here = Arc::clone(self.cache);
+        Ok(!self.restores && blocking(move || Ok(here.has_file(inode, version))).await?)
+    }
+}
+
+impl Session {
+    /// Keeps sealed copies of all files below some paths, as they are now. Once all were walked, other copies are removed.
+    pub async fn lend(
+        &self,
+        paths: &[RemotePath],
+        cache: &Arc<ChunkCache>,
+        options: &LendOptions,
+    ) -> Result<Lent, ClientError> {
+        let mut round = Round {
+            cache,
+            restores: options.restores,
+            limit: RateLimit::new(options.bytes_per_second),
+            lent: Lent::default(),
+            current: HashSet::new(),
+            unfinished: HashSet::new(),
+        };
+        let mut failure = None;
+        for path in paths {
+            // A folder that fails does not keep the others from being copied.
+            failure = failure.or(self.lend_tree(path, &mut round).await.err());
+        }
+        if let Some(error) = failure {
+            return Err(error);
+        }
+        let (cache, current, unfinished) = (Arc::clone(cache), round.current, round.unfinished);
+        let is_wanted =
+            move |file: (InodeId, u64)| current.contains(&file) || unfinished.contains(&file.0);
+        if let Err(error) = blocking(move || Ok(cache.retain(is_wanted))).await? {
+            tracing::warn!(%error, "outdated copies cannot be removed");
+        }
+        Ok(round.lent)
+    }
+
+    async fn lend_tree(&self, path: &RemotePath, round: &mut Round<'_>) -> Result<(), ClientError> {
+        let (first, mut walk) = self.walk_tree(path, usize::MAX).await?;
+        let mut next = Some(first);
+        while let Some(visit) = next {
+            if visit.stat.kind == Kind::File && round.has(&visit.stat).await? {
+                round.lent.files += 1;
+            } else if visit.stat.kind == Kind::File {
+                round.unfinished.extend(visit.stat.inode);
+                match self.lend_file(&visit.path, round).await {
+                    Ok(true) => round.lent.files += 1,
+                    Ok(false) => round.lent.missing += 1,
+                    // It was removed, or is not for this user any more.
+                    Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
+                    Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
+                    Err(error) => {
+                        tracing::debug!(%error, "a file is not copied");
+                        round.lent.missing += 1;
+                    }
+                }
+            }
+            next = walk.next().await?;
+        }
+        Ok(())
+    }
+
+    /// Keeps a sealed copy of a file. Says whether all of it is here.
+    async fn lend_file(
+        &self,
+        path: &RemotePath,
+        round: &mut Round<'_>,
+    ) -> Result<bool, ClientError> {
+        let (found, content) = self.content(path, None).await?;
+        round.current.insert((content.inode, content.head.version));
+        let (home, cache) = (found.vault.inode(), round.cache);
+        let (mut ids, mut from) = (Vec::new(), 0);
+        if let Room::Lacking { has_some } = self.room_for(&content, cache).await? {
+            if !has_some {
+                round.unfinished.remove(&content.inode);
+            }
+            return Ok(false);
+        }
+        while from < content.head.slots {
+            let (slots, to) = self.chunks_of(&content, from).await?;
+            for (_, chunk) in slots {
+                ids.push(chunk.chunk);
+                let (here, id) = (Arc::clone(cache), chunk.chunk);
+                // Unread, unless it is to be given back.
+                let restores = round.restores;
+                let own = blocking(move || {
+                    Ok(match restores {
+                        true => here.get(&id),
+                        false => here.has(&id).then(Vec::new),
+                    })
+                });
+                match own.await? {
+                    Some(sealed) if restores => {
+                        let sealed = SealedChunk::check(id, sealed);
+                        let Ok(sealed) = sealed else { continue };
+                        match self.chunks().store(home, sealed.into(), true).await {
+                            Ok(stored) => round.lent.restored += u64::from(stored.sent),
+                            Err(error) if error.is_temporary() => return Err(error),
+                            // Who may only read gives nothing back.
+                            Err(_) => {}
+                        }
+                    }
+                    Some(_) => {}
+                    None => {
+                        round.limit.wait(chunk.length).await;
+                        let Some(sealed) = self.fetch_sealed(&content, from, &chunk).await? else {
+                            return Ok(false);
+                        };
+                        let here = Arc::clone(cache);
+                        blocking(move || {
+                            here.put(&id, sealed.bytes());
+                            Ok(())
+                        })
+                        .await?;
+                    }
+                }
+            }
+            from = to;
+        }
+        let (here, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
+        // What is short travels with its name and needs no copy.
+        let is_whole =
+            blocking(move || Ok(ids.is_empty() || here.finish(inode, version, &ids))).await?;
+        if is_whole {
+            round.unfinished.remove(&inode);
+        }
+        Ok(is_whole)
+    }
+
+    /// Whether what is missing of a file fits. One that does not is not begun.
+    async fn room_for(
+        &self,
+        content: &Content,
+        cache: &Arc<ChunkCache>,
+    ) -> Result<Room, ClientError> {
+        if cache.fits(content.length.saturating_add(content.head.slots.saturating_mul(SEALED_MORE)))
+        {
+            return Ok(Room::Enough);
+        }
+        let (mut missing, mut all, mut from) = (0u64, 0u64, 0);
+        while from < content.head.slots {
+            let (slots, to) = self.chunks_of(content, from).await?;
+            all += slots.iter().map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>();
+            let here = Arc::clone(cache);
+            let bytes = blocking(move || {
+                let others = slots.iter().filter(|(_, chunk)| !here.has(&chunk.chunk));
+                Ok(others.map(|(_, chunk)| u64::from(chunk.length)).sum::<u64>())
+            });
+            missing = missing.saturating_add(bytes.await?);
+            from = to;
+        }
+        Ok(if cache.fits(missing) {
+            Room::Enough
+        } else {
+            Room::Lacking { has_some: missing < all }
+        })
+    }
+
+    async fn fetch_sealed(
+        &self,
+        content: &Content,
+        slot: u64,
+        chunk: &SlotChunk,
+    ) -> Result<Option<SealedChunk<Vec<u8>>>, ClientError> {
+        let _room = self.chunks().reserve_download(u64::from(chunk.length)).await?;
+        self.chunks().download_limit.wait(chunk.length).await;
+        let ticket = self.ticket_for(content, slot).await?;
+        let fetched = self.chunks().fetch(&ticket, chunk.chunk, chunk.length).await?;
+        let Fetched::Bytes(bytes) = fetched else { return Ok(None) };
+        Ok(SealedChunk::check(chunk.chunk, bytes.to_vec()).ok())
+    }
+}

@@ -1,0 +1,398 @@
+//! Messages between people: small files in `.coffer/messages/NAME` of the sender's home, which is shared with their recipient.
+//! So they are sealed to that person, signed, in order, and there for as long as the sender keeps them.
+//!
+//! Each is named by its number. A file or directory has its original name as an extended attribute; a text has none. Read
+//! marks are stored in `.coffer/read` of the recipient, as JSON:
+//!
+//! ```text
+//! { "read": { "alice": 12, "alice/design": 3 }, "received": { "alice": [9, 11] } }
+//! ```
+
+mod receive;
+mod send;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coffer_model::name::{FileName, RemotePath, UserName};
+use coffer_model::object::Kind;
+use serde::{Deserialize, Serialize};
+
+pub use self::send::Outgoing;
+pub(crate) use self::send::send;
+use crate::file::reader::Content;
+use crate::metadata::inode::{Found, Secret};
+use crate::metadata::shares::MESSAGES;
+use crate::metadata::verify::{Listing, SharedRoot};
+use crate::namespace::acl::sharing::AccessChange;
+use crate::namespace::entries::{Entry, join, or_omit, parse_path};
+use crate::namespace::resolve::attrs_and_head;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::options::PutOptions;
+use crate::types::progress::TreeReport;
+
+/// Extended attributes of a message: the name of the file or directory, and the total length of a directory.
+const NAME: &[u8] = b"user.coffer.name";
+const BYTES: &[u8] = b"user.coffer.bytes";
+/// Messages that are kept per recipient.
+const KEPT: usize = 1000;
+/// The most messages that are given at a time, and bytes of texts in them.
+const GIVEN: usize = 1000;
+const GIVEN_BYTES: usize = 2 << 20;
+/// The most names that are looked at in one directory. No client leaves so many there.
+const NAMES_MAX: usize = 8 * KEPT;
+/// People of whom it is looked whether the user shares something with them.
+const STRANGERS_MAX: usize = 32;
+const PAGE: u32 = 500;
+
+/// A message to the user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Message {
+    /// Who has sent it.
+    pub from: UserName,
+    /// The group that it was sent to; none where it is for the user alone.
+    pub group: Option<UserName>,
+    /// Its number among those from the same sender.
+    pub number: u64,
+    /// When it was sent, by the sender's clock, in nanoseconds since the Unix epoch.
+    pub time_ns: i64,
+    /// What it is.
+    pub content: Incoming,
+}
+
+/// What was sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Incoming {
+    /// A text.
+    Text(String),
+    /// A file or directory.
+    File {
+        /// Where it is.
+        path: RemotePath,
+        /// Its name, as its sender had it.
+        name: FileName,
+        /// Which of the two it is.
+        kind: Kind,
+        /// The total length of its content.
+        bytes: u64,
+    },
+}
+
+/// Messages that were looked at.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Inbox {
+    /// Those that are shown, by sender and number.
+    pub messages: Vec<Message>,
+    /// People whom the user has nothing to do with yet, and how many messages they have sent.
+    pub unknown: BTreeMap<UserName, u64>,
+    /// Whether it could be noted that they were shown. If not, they come again.
+    pub is_noted: bool,
+    /// Whether there are more than these, which come the next time; of all messages these are the latest.
+    pub has_more: bool,
+}
+
+/// Which messages are wanted.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Wanted {
+    /// Those that no machine of the user has shown.
+    New,
+    /// All that there are.
+    All,
+    /// New ones from this person, whoever that is.
+    From(UserName),
+    /// Files that were not received yet.
+    Files,
+    /// All messages from this user, known or not.
+    AllFrom(UserName),
+    /// Files from this user, known or not, that were not received yet.
+    FilesFrom(UserName),
+}
+
+impl Wanted {
+    /// Narrows the selection to one sender, if one is given.
+    #[must_use]
+    pub fn sent_by(self, sender: Option<UserName>) -> Self {
+        let Some(sender) = sender else { return self };
+        match self {
+            Self::New | Self::From(_) => Self::From(sender),
+            Self::All | Self::AllFrom(_) => Self::AllFrom(sender),
+            Self::Files | Self::FilesFrom(_) => Self::FilesFrom(sender),
+        }
+    }
+
+    /// Whether it includes every message that was already read.
+    pub const fn is_all(&self) -> bool {
+        matches!(self, Self::All | Self::AllFrom(_))
+    }
+
+    const fn is_files(&self) -> bool {
+        matches!(self, Self::Files | Self::FilesFrom(_))
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Marks {
+    #[serde(default)]
+    read: BTreeMap<String, u64>,
+    #[serde(default)]
+    received: BTreeMap<String, BTreeSet<u64>>,
+}
+
+/// Turns the first failure in a tree, preferably a failed verification, into an error.
+fn require_complete(report: TreeReport) -> Result<(), ClientError> {
+    let errors = report.failures.into_iter().map(|(_, error)| error);
+    errors.min_by_key(|error| !error.is_verification_failure()).map_or(Ok(()), Err)
+}
+
+fn number_of(name: &FileName) -> Option<u64> {
+    let digits = name.as_str();
+    let is_number = digits.len() == 10 && digits.bytes().all(|digit| digit.is_ascii_digit());
+    is_number.then(|| digits.parse().ok()).flatten()
+}
+
+pub(crate) async fn inbox(session: &Session, wanted: &Wanted) -> Result<Inbox, ClientError> {
+    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
+    let mut attempts = session.attempts(marks_at.to_string());
+    loop {
+        let (mut marks, version) = read_marks(session, &marks_at).await?;
+        let mut inbox = gather(session, wanted, &mut marks).await?;
+        if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
+            inbox.is_noted = true;
+            return Ok(inbox);
+        }
+        // First it is noted and then shown, so that two machines do not show the same.
+        match write_marks(session, &marks_at, &marks, version).await {
+            Ok(()) => inbox.is_noted = true,
+            Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
+                attempts.next_attempt().await?;
+                continue;
+            }
+            Err(error) if error.is_temporary() || error.is_verification_failure() => {
+                return Err(error);
+            }
+            Err(error) => tracing::warn!(%error, "it is not noted which messages were read"),
+        }
+        return Ok(inbox);
+    }
+}
+
+/// Notes that a file was received, so that it is not fetched again.
+pub(crate) async fn note_received(session: &Session, message: &Message) -> Result<(), ClientError> {
+    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
+    let key = key_of(&message.from, message.group.as_ref());
+    let mut attempts = session.attempts(marks_at.to_string());
+    loop {
+        let (mut marks, version) = read_marks(session, &marks_at).await?;
+        let received = marks.received.entry(key.clone()).or_default();
+        received.insert(message.number);
+        while received.len() > KEPT {
+            received.pop_first();
+        }
+        match write_marks(session, &marks_at, &marks, version).await {
+            Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
+                attempts.next_attempt().await?;
+            }
+            done => return done,
+        }
+    }
+}
+
+/// Under which name it is noted what was read.
+fn key_of(from: &UserName, group: Option<&UserName>) -> String {
+    group.map_or_else(|| from.to_string(), |group| format!("{from}/{group}"))
+}
+
+async fn read_marks(session: &Session, at: &RemotePath) -> Result<(Marks, u64), ClientError> {
+    let stat = match session.stat(at).await {
+        Ok(stat) => stat,
+        Err(ClientError::NotFound { .. }) => return Ok((Marks::default(), 0)),
+        Err(error) => return Err(error),
+    };
+    let bytes = session.read_range(at, Some(stat.version), 0, stat.length).await?;
+    Ok((serde_json::from_slice(&bytes).unwrap_or_default(), stat.version))
+}
+
+async fn write_marks(
+    session: &Session,
+    at: &RemotePath,
+    marks: &Marks,
+    version: u64,
+) -> Result<(), ClientError> {
+    if version == 0
+        && let Some((top, _)) = at.split()
+    {
+        match session.mkdir(&top, false).await {
+            Ok(()) => {
+                session.change_access(&top, &AccessChange::Restrict(true)).await?;
+            }
+            Err(ClientError::Exists { .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    let bytes = serde_json::to_vec(marks).map_err(|_| ClientError::Stopped)?;
+    let options = PutOptions { if_version: Some(version), ..PutOptions::standard() };
+    session.put_bytes(&bytes, at, &options).await.map(|_| ())
+}
+
+/// Looks at all directories of messages to the user, and notes in `marks` what is shown.
+async fn gather(
+    session: &Session,
+    wanted: &Wanted,
+    marks: &mut Marks,
+) -> Result<Inbox, ClientError> {
+    session.forget_shares();
+    let roots = session.listed_roots().await?;
+    let mut inbox = Inbox::default();
+    let own = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
+    let written_to = match session.list(&own, false).await {
+        Ok(entries) => entries.into_iter().map(|entry| entry.name.to_string()).collect(),
+        Err(ClientError::NotFound { .. }) => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    let mut strangers = 0;
+    for root in roots.iter().filter(|root| root.has_messages()) {
+        let [_, _, to] = root.path.names() else { continue };
+        let Ok(to) = to.as_str().parse::<UserName>() else { continue };
+        let group = Some(to).filter(|to| to != session.name());
+        // The sender names the directory; only its access list shows that it is addressed to a group.
+        if group.is_some() && group != root.group {
+            continue;
+        }
+        let key = key_of(&root.owner, group.as_ref());
+        let seen = marks.read.get(&key).copied().unwrap_or(0);
+        let received = marks.received.get(&key);
+        let is_wanted = |number: u64| match wanted {
+            Wanted::New | Wanted::From(_) => number > seen,
+            Wanted::Files | Wanted::FilesFrom(_) => {
+                received.is_none_or(|received| !received.contains(&number))
+            }
+            Wanted::All | Wanted::AllFrom(_) => true,
+        };
+        let found = messages_in(session, root, group, wanted, is_wanted).await;
+        let found = or_omit(session, &root.path, found)?;
+        if found.is_empty() {
+            continue;
+        }
+        let is_known = marks.read.contains_key(&key)
+            || received.is_some()
+            || written_to.iter().any(|name| name == root.owner.as_str())
+            || strangers < STRANGERS_MAX
+                && or_omit(session, &root.path, shares_with(session, root).await)?;
+        strangers += usize::from(!is_known);
+        let is_asked_for = match wanted {
+            Wanted::From(from) | Wanted::AllFrom(from) | Wanted::FilesFrom(from) => {
+                *from == root.owner
+            }
+            Wanted::New | Wanted::All | Wanted::Files => is_known,
+        };
+        if is_asked_for {
+            inbox.messages.extend(found);
+        } else if !is_known {
+            let count = u64::try_from(found.len()).unwrap_or(u64::MAX);
+            *inbox.unknown.entry(root.owner.clone()).or_default() += count;
+        }
+    }
+    cut(&mut inbox, wanted.is_all());
+    if matches!(wanted, Wanted::New | Wanted::From(_)) {
+        for message in &inbox.messages {
+            marks.read.insert(key_of(&message.from, message.group.as_ref()), message.number);
+        }
+    }
+    Ok(inbox)
+}
+
+/// Leaves as many messages as are given at a time, in order: the first ones, or the latest.
+fn cut(inbox: &mut Inbox, latest: bool) {
+    let place = |message: &Message| (message.from.clone(), message.group.clone(), message.number);
+    if latest {
+        inbox.messages.sort_by_key(|message| std::cmp::Reverse(message.time_ns));
+    } else {
+        inbox.messages.sort_by_cached_key(place);
+    }
+    let mut bytes = 0;
+    let mut fits = |message: &Message| {
+        bytes += if let Incoming::Text(text) = &message.content { text.len() } else { 0 };
+        bytes <= GIVEN_BYTES
+    };
+    let count = inbox.messages.iter().take(GIVEN).take_while(|it| fits(it)).count();
+    inbox.has_more |= count < inbox.messages.len();
+    inbox.messages.truncate(count);
+    inbox.messages.sort_by_cached_key(place);
+}
+
+/// Whether the user shares something with whoever has sent messages.
+async fn shares_with(session: &Session, root: &SharedRoot) -> Result<bool, ClientError> {
+    let Some(sender) = root.vault.owner() else { return Ok(false) };
+    let shared = session.shares_of(sender).await?;
+    Ok(shared.iter().any(|it| it.owner == *session.name() && !it.has_messages()))
+}
+
+/// The wanted messages in one directory, in order. Of very many these are the first ones, or where all are asked for the latest.
+async fn messages_in(
+    session: &Session,
+    root: &SharedRoot,
+    group: Option<UserName>,
+    wanted: &Wanted,
+    is_wanted: impl Fn(u64) -> bool,
+) -> Result<Vec<Message>, ClientError> {
+    let Secret::Directory(directory) = &root.secret else { return Ok(Vec::new()) };
+    let mut listing = Listing::of(directory.clone(), attrs_and_head(), false, PAGE);
+    let (mut chosen, mut names) = (BTreeMap::new(), 0);
+    while let Some(page) = listing.next_page_of_any(session).await? {
+        names += page.len();
+        if names > NAMES_MAX {
+            let what = format!("more than {NAMES_MAX} messages of one sender");
+            return Err(ClientError::Unsupported { what });
+        }
+        for found in page.into_iter().filter(|found| found.kind() != Kind::Symlink) {
+            if let Some(number) = number_of(&found.name).filter(|number| is_wanted(*number)) {
+                chosen.insert(number, found);
+            }
+            if chosen.len() > GIVEN {
+                let _ = if wanted.is_all() { chosen.pop_first() } else { chosen.pop_last() };
+            }
+        }
+    }
+    let mut messages = Vec::new();
+    for (number, found) in chosen {
+        let message = opened(session, root, &group, number, &found).map(Some);
+        messages.extend(or_omit(session, &root.path, message)?);
+    }
+    let is_file = |message: &Message| matches!(message.content, Incoming::File { .. });
+    messages.retain(|message| !wanted.is_files() || is_file(message));
+    Ok(messages)
+}
+
+fn opened(
+    session: &Session,
+    root: &SharedRoot,
+    group: &Option<UserName>,
+    number: u64,
+    found: &Found,
+) -> Result<Message, ClientError> {
+    let attrs = found.attrs.as_ref().map(|attrs| attrs.author);
+    let signers = [Some(found.author), attrs, found.head.as_ref().map(|head| head.author)];
+    if signers.into_iter().flatten().any(|signer| Some(signer) != root.vault.owner()) {
+        return Err(ClientError::tampered(format!(
+            "message {number} is not signed by {}",
+            root.owner
+        )));
+    }
+    let entry = Entry::of(session, join(&root.path, &found.name)?, found)?;
+    let (kind, time_ns) = (entry.stat.kind, entry.stat.mtime_ns);
+    let file = |bytes| {
+        // An invalid name, such as one with a slash, is replaced by the number.
+        let name = entry.attribute(NAME).unwrap_or_else(|| found.name.clone());
+        Incoming::File { path: entry.path.clone(), name, kind, bytes }
+    };
+    let content = if kind == Kind::Directory {
+        file(entry.attribute(BYTES).unwrap_or(0))
+    } else {
+        let content = Content::current(session, found, &entry.path.to_string())?;
+        match (entry.xattrs.get(NAME), &content.inline) {
+            (None, Some(text)) => Incoming::Text(String::from_utf8_lossy(text).into_owned()),
+            _ => file(content.length),
+        }
+    };
+    Ok(Message { from: root.owner.clone(), group: group.clone(), number, time_ns, content })
+}

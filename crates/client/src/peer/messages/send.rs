@@ -1,0 +1,258 @@
+//! Sends messages, and removes expired ones. A message gets its number only when it is completely stored.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use coffer_crypto::content::Attrs;
+use coffer_crypto::random::write_id;
+use coffer_model::name::{FileName, RemotePath, UserName};
+use coffer_model::object::{Kind, Role};
+
+use super::{BYTES, KEPT, NAME, number_of, require_complete};
+use crate::account::now_ns;
+use crate::metadata::shares::MESSAGES;
+use crate::namespace::acl::sharing::AccessChange;
+use crate::namespace::entries::{join, parse_path, tree_size};
+use crate::session::{EntryInfo, Session};
+use crate::types::error::ClientError;
+use crate::types::options::{Guards, PutOptions, PutTreeOptions};
+use crate::types::progress::Progress;
+
+/// The longest text.
+const TEXT_BYTES_MAX: usize = 4096;
+/// How long messages are kept.
+const KEPT_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
+/// Expired messages that one new message removes.
+const CLEARED: usize = 64;
+/// Numbers that are tried while other machines of the user take them first.
+const ATTEMPTS: u64 = 32;
+/// A directory that is being sent is named `partial-TIME-ID`.
+const PARTIAL: &str = "partial-";
+
+/// The content of a message.
+#[derive(Clone, Copy, Debug)]
+pub enum Outgoing<'a> {
+    /// A text.
+    Text(&'a str),
+    /// A local file.
+    Local(&'a Path),
+    /// A copy of a stored file.
+    Stored(&'a RemotePath),
+    /// A copy of a stored file, or of a stored directory with everything in it.
+    StoredTree(&'a RemotePath),
+}
+
+pub(crate) async fn send(
+    session: &Session,
+    to: &UserName,
+    what: Outgoing<'_>,
+    progress: &dyn Progress,
+) -> Result<u64, ClientError> {
+    if matches!(what, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+        let rule = "must be 1 to 4,096 bytes; send a longer text as a file";
+        return Err(ClientError::InvalidArgument { field: "text", rule });
+    }
+    let outbox = Outbox::open(session, to).await?;
+    if let Outgoing::Stored(from) | Outgoing::StoredTree(from) = what
+        && session.stat(from).await?.kind == Kind::Directory
+    {
+        if matches!(what, Outgoing::Stored(_)) {
+            return Err(ClientError::IsADirectory { what: from.to_string() });
+        }
+        let staged = outbox.staging_path()?;
+        let copied = session.copy(from, &staged, true, progress).await;
+        return outbox.deliver_directory(&staged, stored_name(from), copied).await;
+    }
+    outbox.deliver(|place| put(session, place, what, progress)).await
+}
+
+impl Session {
+    /// Sends a local directory as one message and returns its number. If any file fails, nothing is delivered.
+    pub async fn send_directory(
+        &self,
+        to: &UserName,
+        local: &Path,
+        progress: Arc<dyn Progress>,
+    ) -> Result<u64, ClientError> {
+        // `.` and `..` have no name of their own.
+        let name = match local.file_name() {
+            Some(_) => local_name(local),
+            None => local_name(
+                &local.canonicalize().map_err(|why| ClientError::local("read", local, why))?,
+            ),
+        };
+        let outbox = Outbox::open(self, to).await?;
+        let staged = outbox.staging_path()?;
+        let report = self.put_tree(local, &staged, &PutTreeOptions::standard(), progress).await;
+        outbox.deliver_directory(&staged, &name, report.and_then(require_complete)).await
+    }
+}
+
+/// The directory of messages to one recipient.
+struct Outbox<'a> {
+    session: &'a Session,
+    to: &'a UserName,
+    folder: RemotePath,
+    /// Its entries, ascending by name and therefore by number.
+    entries: Vec<EntryInfo>,
+}
+
+impl<'a> Outbox<'a> {
+    async fn open(session: &'a Session, to: &'a UserName) -> Result<Self, ClientError> {
+        if to == session.name() {
+            return Err(ClientError::InvalidArgument {
+                field: "to",
+                rule: "must be another user or a group",
+            });
+        }
+        let folder = parse_path(format!("/{}/{MESSAGES}/messages/{to}", session.name()))?;
+        let entries = match session.list(&folder, false).await {
+            Err(ClientError::NotFound { .. }) => Vec::new(),
+            entries => entries?,
+        };
+        // An earlier attempt may have been interrupted, or the recipient's access revoked.
+        if entries.is_empty() || !session.access(&folder).await?.iter().any(|it| it.user == *to) {
+            prepare(session, to, &folder).await?;
+        }
+        Ok(Self { session, to, folder, entries })
+    }
+
+    fn staging_path(&self) -> Result<RemotePath, ClientError> {
+        parse_path(format!("{}/{PARTIAL}{}-{}", self.folder, now_ns(), write_id()))
+    }
+
+    /// Delivers a staged directory, or removes it if it could not be `stored` completely.
+    async fn deliver_directory(
+        mut self,
+        staged: &RemotePath,
+        name: &str,
+        stored: Result<(), ClientError>,
+    ) -> Result<u64, ClientError> {
+        let session = self.session;
+        if let Err(error) = stored {
+            if !error.is_verification_failure() {
+                // If this fails too, the directory expires like a message.
+                let _ = session.remove(staged, true).await;
+            }
+            return Err(error);
+        }
+        let (bytes, _) = tree_size(session, staged).await?;
+        let xattrs = [(NAME, name.to_owned()), (BYTES, bytes.to_string())];
+        let describe = |attrs: &mut Attrs| {
+            attrs.mtime_ns = now_ns();
+            for (name, value) in &xattrs {
+                // A new directory has space for both.
+                let _ = attrs.xattrs.insert(name, value.as_bytes());
+            }
+        };
+        session.set_attributes(staged, describe).await?;
+        // The number must be above those of messages sent during the upload.
+        self.entries = session.list(&self.folder, false).await?;
+        let guards = &Guards { source: None, target: Some(String::new()) };
+        self.deliver(
+            |place| async move { session.rename_if(staged, &place, guards).await.map(drop) },
+        )
+        .await
+    }
+
+    /// Stores a message under the next free number, and notifies the recipient.
+    async fn deliver<F>(&self, store: impl Fn(RemotePath) -> F) -> Result<u64, ClientError>
+    where
+        F: Future<Output = Result<(), ClientError>>,
+    {
+        // At least the time in seconds, so that no number is reused after messages were removed.
+        let now = u64::try_from(now_ns() / 1_000_000_000).unwrap_or_default();
+        let last = self.entries.iter().filter_map(|entry| number_of(&entry.name)).max();
+        let first = last.map_or(0, |last| last + 1).max(now);
+        let mut number = first;
+        loop {
+            match store(parse_path(format!("{}/{number:010}", self.folder))?).await {
+                Ok(()) => break,
+                Err(
+                    ClientError::Exists { .. }
+                    | ClientError::Conflict { .. }
+                    | ClientError::IsADirectory { .. },
+                ) if number < first + ATTEMPTS => number += 1,
+                Err(error) => return Err(error),
+            }
+        }
+        self.session.notify(self.to).await;
+        for name in self.expired() {
+            match self.session.remove(&join(&self.folder, name)?, true).await {
+                Ok(()) => {}
+                Err(error) if error.is_verification_failure() => return Err(error),
+                Err(error) => tracing::debug!(%error, "cannot remove an expired message"),
+            }
+        }
+        Ok(number)
+    }
+
+    fn expired(&self) -> Vec<&FileName> {
+        let oldest = now_ns().saturating_sub(KEPT_NS);
+        let (messages, others): (Vec<_>, Vec<_>) =
+            self.entries.iter().partition(|entry| number_of(&entry.name).is_some());
+        let (excess, kept) = messages.split_at(messages.len().saturating_sub(KEPT));
+        let old = kept.iter().filter(|entry| entry.stat.mtime_ns < oldest);
+        let staged_at =
+            |name: &str| name.strip_prefix(PARTIAL)?.split('-').next()?.parse::<i64>().ok();
+        let abandoned = others
+            .iter()
+            .filter(|entry| staged_at(entry.name.as_str()).is_some_and(|time| time < oldest));
+        excess.iter().chain(old).chain(abandoned).take(CLEARED).map(|entry| &entry.name).collect()
+    }
+}
+
+async fn put(
+    session: &Session,
+    place: RemotePath,
+    what: Outgoing<'_>,
+    progress: &dyn Progress,
+) -> Result<(), ClientError> {
+    let new =
+        PutOptions { mtime_ns: Some(now_ns()), if_version: Some(0), ..PutOptions::standard() };
+    let named =
+        |name: &str| PutOptions { xattrs: Some(vec![(NAME.to_vec(), name.into())]), ..new.clone() };
+    match what {
+        Outgoing::Text(text) => session.put_bytes(text.as_bytes(), &place, &new).await.map(drop),
+        Outgoing::Local(file) => {
+            session.put_file(file, &place, &named(&local_name(file)), progress).await.map(drop)
+        }
+        Outgoing::Stored(from) | Outgoing::StoredTree(from) => {
+            session.copy_as(from, &place, &named(stored_name(from)), progress).await
+        }
+    }
+}
+
+fn local_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
+}
+
+fn stored_name(path: &RemotePath) -> &str {
+    path.names()
+        .last()
+        .map(FileName::as_str)
+        .or(path.home().map(UserName::as_str))
+        .unwrap_or_default()
+}
+
+/// Creates the directory of messages, which only the sender and the recipient can open.
+async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Result<(), ClientError> {
+    // Nothing is created for an unknown recipient.
+    session.meet(to).await?;
+    let top = parse_path(format!("/{}/{MESSAGES}", session.name()))?;
+    match session.list(&top, false).await {
+        Ok(entries) => {
+            let is_ours = |name: &str| matches!(name, "messages" | "read");
+            if !entries.iter().all(|entry| is_ours(entry.name.as_str())) {
+                let what = format!("{top}, which has other things in it than messages; rename it");
+                return Err(ClientError::Exists { what });
+            }
+        }
+        Err(ClientError::NotFound { .. }) => session.mkdir(&top, true).await?,
+        Err(error) => return Err(error),
+    }
+    session.change_access(&top, &AccessChange::Restrict(true)).await?;
+    session.mkdir(folder, true).await?;
+    let change = AccessChange::Give { user: to.clone(), role: Role::Reader, until: None };
+    session.change_access(folder, &change).await.map(drop)
+}

@@ -1,0 +1,292 @@
+//! Publishing: the directory `public` in a home, which every user and every server can read. Each entry directly in it is a
+//! publication.
+//!
+//! A publication is updated in place, so it keeps its inode and with it its download count.
+
+mod search;
+mod update;
+
+use std::collections::BTreeSet;
+
+use coffer_crypto::content::Attrs;
+use coffer_model::id::InodeId;
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::{Kind, Role};
+use coffer_model::op::Op;
+
+pub use self::search::Published;
+pub(crate) use self::search::search;
+use self::update::{Pair, update};
+use crate::metadata::commit::PlannedOp;
+use crate::namespace::acl::sharing::AccessGrant;
+use crate::namespace::entries::{Entry, join, parse_path, tree_size};
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::options::Guards;
+use crate::types::progress::Progress;
+
+/// The name of the directory.
+pub(crate) const PUBLIC: &str = "public";
+/// The longest description.
+const ABOUT_BYTES_MAX: usize = 1000;
+/// Extended attributes of a publication: its description, and the totals of a directory.
+const ABOUT: &[u8] = b"user.coffer.about";
+const BYTES: &[u8] = b"user.coffer.bytes";
+const FILES: &[u8] = b"user.coffer.files";
+/// The inode a publication was copied from; its own inode if it was moved and is the only copy.
+const SOURCE: &[u8] = b"user.coffer.source";
+/// The most paths in each list of a preview.
+const NAMES_MAX: usize = 10_000;
+
+/// How an item is published.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PublishOptions {
+    /// The description shown in search results; none keeps the previous one.
+    pub about: Option<String>,
+    /// Whether the item is moved instead of copied.
+    pub moves: bool,
+    /// Whether a publication of the same name from another source may be replaced.
+    pub replace: bool,
+}
+
+/// The effects of publishing an item. Each list has at most 10,000 paths.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PublishPreview {
+    /// Paths that are public afterwards, including other publications.
+    pub visible: BTreeSet<String>,
+    /// Published paths that are removed.
+    pub removed: BTreeSet<String>,
+}
+
+/// A request to publish that passed every check.
+struct Plan {
+    /// The snapshot from which the source is read.
+    snapshot: Session,
+    source: Entry,
+    previous: Option<Entry>,
+    target: RemotePath,
+    preview: PublishPreview,
+}
+
+pub(crate) async fn preview(
+    session: &Session,
+    path: &RemotePath,
+    options: &PublishOptions,
+) -> Result<PublishPreview, ClientError> {
+    let Plan { target, mut preview, .. } = Plan::new(session, path, options).await?;
+    let public = public_of(session.name())?;
+    add(&mut preview.visible, &public);
+    let mut pending = Vec::from_iter(existing(session, &public).await?);
+    while preview.visible.len() < NAMES_MAX
+        && let Some(entry) = pending.pop()
+    {
+        if entry.path != target {
+            add(&mut preview.visible, &entry.path);
+            pending.extend(entry.children(session, NAMES_MAX).await?);
+        }
+    }
+    Ok(preview)
+}
+
+pub(crate) async fn publish(
+    session: &Session,
+    path: &RemotePath,
+    options: &PublishOptions,
+    progress: &dyn Progress,
+) -> Result<RemotePath, ClientError> {
+    let mut plan = Plan::new(session, path, options).await?;
+    session.open_to_everybody(&public_of(session.name())?).await?;
+    let is_renamed = options.moves && plan.previous.is_none();
+    if is_renamed {
+        let guards = Guards { source: None, target: Some(String::new()) };
+        session.rename_if(path, &plan.target, &guards).await?;
+    } else {
+        if plan.previous.is_some() {
+            // Opening the directory to everybody may have rotated its keys.
+            plan.previous = existing(session, &plan.target).await?;
+        }
+        update(session, &plan.snapshot, plan.root(), progress).await?;
+    }
+    plan.describe(session, options).await?;
+    if options.moves && !is_renamed {
+        session.remove(path, true).await?;
+    }
+    Ok(plan.target)
+}
+
+/// Removes an item from the public directory, given its name there or its full path.
+pub(crate) async fn unpublish(session: &Session, what: &str) -> Result<RemotePath, ClientError> {
+    let public = public_of(session.name())?;
+    let path = if what.starts_with('/') {
+        parse_path(what.to_owned())?
+    } else {
+        join(&public, &what.parse().map_err(|why| ClientError::invalid_name(what, why))?)?
+    };
+    if !public.contains(&path) || path == public {
+        return Err(ClientError::InvalidArgument {
+            field: "path",
+            rule: "must be inside your public directory",
+        });
+    }
+    session.remove(&path, true).await?;
+    Ok(path)
+}
+
+/// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
+/// download must not fail over a counter.
+pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let is_publication =
+        |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
+    let publication = path.prefixes().find(is_publication);
+    let Some(publication) = publication.filter(|_| path.home() != Some(session.name())) else {
+        return Ok(());
+    };
+    let counted = async {
+        let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
+        session.changes()?.apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new())).await
+    };
+    match Box::pin(counted).await {
+        Ok(Ok(_)) => {}
+        Err(error) if error.is_verification_failure() => return Err(error),
+        Ok(Err(_)) | Err(_) => tracing::debug!("the download was not counted"),
+    }
+    Ok(())
+}
+
+impl Plan {
+    async fn new(
+        session: &Session,
+        path: &RemotePath,
+        options: &PublishOptions,
+    ) -> Result<Self, ClientError> {
+        let invalid = |field, rule| Err(ClientError::InvalidArgument { field, rule });
+        let public = public_of(session.name())?;
+        let Some(name) = path.names().last() else {
+            return invalid("path", "must be a file or directory inside a home");
+        };
+        if public.contains(path) {
+            return invalid("path", "is already published");
+        }
+        if options.about.as_ref().is_some_and(|about| about.len() > ABOUT_BYTES_MAX) {
+            return invalid("about", "must be at most 1,000 bytes");
+        }
+        require_admin(session, path).await?;
+        if options.moves && path.home() != Some(session.name()) {
+            return Err(ClientError::CrossHome { what: path.to_string() });
+        }
+        let (target, snapshot) = (join(&public, name)?, session.snapshot(path).await?);
+        let (source, previous) =
+            (Entry::at(&snapshot, path).await?, existing(session, &target).await?);
+        let mut plan =
+            Self { snapshot, source, previous, target, preview: PublishPreview::default() };
+        plan.compare(session).await?;
+        if !options.replace && !plan.is_update(session).await? {
+            let what = format!("a different publication at {}", plan.target);
+            return Err(ClientError::Exists { what });
+        }
+        Ok(plan)
+    }
+
+    fn root(&self) -> Pair {
+        let (source, published) = (Some(self.source.clone()), self.previous.clone());
+        Pair { target: self.target.clone(), source, published }
+    }
+
+    /// Fills the preview, and checks that the user may publish every share inside the source.
+    async fn compare(&mut self, session: &Session) -> Result<(), ClientError> {
+        let mut pending = vec![self.root()];
+        while let Some(pair) = pending.pop() {
+            if let Some(source) = &pair.source {
+                if source.is_share {
+                    require_admin(session, &source.path).await?;
+                }
+                if source.is_closed {
+                    return Err(ClientError::Denied {
+                        what: format!("{} is not shared with you", source.path),
+                    });
+                }
+                add(&mut self.preview.visible, &pair.target);
+            }
+            if pair.source.is_none() || pair.changes_kind() {
+                add(&mut self.preview.removed, &pair.target);
+            }
+            pending.extend(pair.children(session, &self.snapshot).await?);
+        }
+        Ok(())
+    }
+
+    /// Whether the previous publication, if any, is a copy of this item or of an earlier item at its path.
+    async fn is_update(&self, session: &Session) -> Result<bool, ClientError> {
+        let Some(previous) = &self.previous else { return Ok(true) };
+        Ok(match previous.attribute::<InodeId>(SOURCE) {
+            // The source is unknown. Overwritten files keep their versions, so only a removal loses data.
+            None => self.preview.removed.is_empty(),
+            source if source == self.source.stat.inode => true,
+            source if source == previous.stat.inode => false,
+            Some(source) => session.inodes_of(&self.source.path).await?.contains(&source),
+        })
+    }
+
+    /// Stores the description, source and totals of the publication, where they changed.
+    async fn describe(
+        &self,
+        session: &Session,
+        options: &PublishOptions,
+    ) -> Result<(), ClientError> {
+        let published = Entry::at(session, &self.target).await?;
+        let about = options.about.clone().or_else(|| self.previous.as_ref()?.attribute(ABOUT));
+        let source = if options.moves { &published } else { &self.source };
+        let mut values = Vec::from_iter(source.stat.inode.map(|inode| (SOURCE, inode.to_string())));
+        values.extend(about.map(|about| (ABOUT, about)));
+        if published.stat.kind == Kind::Directory {
+            let (bytes, files) = tree_size(session, &self.target).await?;
+            values.extend([(BYTES, bytes.to_string()), (FILES, files.to_string())]);
+        }
+        values.retain(|(name, value)| published.xattrs.get(name) != Some(value.as_bytes()));
+        if values.is_empty() {
+            return Ok(());
+        }
+        let describe = |attrs: &mut Attrs| {
+            for (name, value) in &values {
+                // A file whose own attributes leave no space is still published.
+                let _ = attrs.xattrs.insert(name, value.as_bytes());
+            }
+        };
+        session.set_attributes(&self.target, describe).await
+    }
+}
+
+/// Publishing shares an item with everybody, so it needs the same role as sharing.
+async fn require_admin(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    if path.home() == Some(session.name()) {
+        return Ok(());
+    }
+    let (grants, groups) = (session.access(path).await?, session.groups().await?);
+    let is_own = |grant: &AccessGrant| {
+        grant.user == *session.name()
+            || groups.iter().any(|group| group.is_admin && group.name == grant.user)
+    };
+    if grants.iter().any(|grant| grant.role == Role::Admin && is_own(grant)) {
+        return Ok(());
+    }
+    Err(ClientError::Denied {
+        what: format!("only the owner or an admin of {path} can publish it"),
+    })
+}
+
+fn public_of(user: &UserName) -> Result<RemotePath, ClientError> {
+    parse_path(format!("/{user}/{PUBLIC}"))
+}
+
+async fn existing(session: &Session, path: &RemotePath) -> Result<Option<Entry>, ClientError> {
+    match Entry::at(session, path).await {
+        Err(ClientError::NotFound { .. }) => Ok(None),
+        entry => entry.map(Some),
+    }
+}
+
+fn add(paths: &mut BTreeSet<String>, path: &RemotePath) {
+    if paths.len() < NAMES_MAX {
+        paths.insert(path.to_string());
+    }
+}

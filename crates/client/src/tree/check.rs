@@ -1,0 +1,201 @@
+//! Reading everything below a path back, without writing anything: which files are damaged.
+//!
+//! Chunks come from the storage nodes only. What another person's machine could still give says nothing of what the cluster
+//! keeps.
+
+use std::sync::Arc;
+
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+use crate::file::reader::{Content, FileReader};
+use crate::metadata::inode::{Directory, Found};
+use crate::metadata::verify::Listing;
+use crate::namespace::resolve::all_of_a_small_file;
+use crate::session::Session;
+use crate::tree::get::{PAGE, WAITING_MAX};
+use crate::types::error::ClientError;
+use crate::types::progress::{Progress, TreeReport};
+
+/// Files that are read at a time; the bytes of their chunks are bounded by the session's budget.
+const FILES_IN_FLIGHT: usize = 32;
+/// After so many files in a row for which the cluster did not answer, the others are not tried any more.
+const UNANSWERED_MAX: u32 = 64;
+
+/// A directory whose names are still to be looked at.
+struct Frame {
+    shown: String,
+    listing: Listing,
+    ended: bool,
+    waiting: Vec<(Arc<Directory>, String)>,
+}
+
+/// What became of one file.
+struct Read {
+    shown: String,
+    kind: Kind,
+    bytes: Result<u64, ClientError>,
+}
+
+struct Check {
+    session: Session,
+    progress: Arc<dyn Progress>,
+    files: Arc<Semaphore>,
+    tasks: JoinSet<Read>,
+    report: TreeReport,
+    unanswered: u32,
+}
+
+/// Reads every chunk of the present version of everything at and below a path. What cannot be read is told to `progress`, and
+/// does not keep the rest from being read.
+pub(crate) async fn check(
+    session: &Session,
+    path: &RemotePath,
+    progress: Arc<dyn Progress>,
+) -> Result<TreeReport, ClientError> {
+    let mut check = Check {
+        session: session.clone(),
+        progress,
+        files: Arc::new(Semaphore::new(FILES_IN_FLIGHT)),
+        tasks: JoinSet::new(),
+        report: TreeReport::default(),
+        unanswered: 0,
+    };
+    match session.tree(path).await {
+        Ok(_) => check.below(path).await?,
+        Err(ClientError::NotADirectory { .. }) => {
+            let (found, _) = session.content(path, None).await?;
+            check.begin(found, path.exact()).await?;
+        }
+        Err(error) => return Err(error),
+    }
+    while let Some(read) = check.tasks.join_next().await {
+        check.count(read.map_err(|_| ClientError::Stopped)?)?;
+    }
+    session.save_marks().await?;
+    Ok(check.report)
+}
+
+impl Check {
+    async fn below(&mut self, path: &RemotePath) -> Result<(), ClientError> {
+        // What moves meanwhile is found where it was.
+        let still = self.session.snapshot(path).await?;
+        let (root, _) = still.tree(path).await?;
+        self.session = still;
+        let mut frames = vec![Frame::new(root, path.exact())];
+        while let Some(frame) = frames.last_mut() {
+            if !frame.ended && frame.waiting.len() < WAITING_MAX {
+                self.next_page(frame).await?;
+                continue;
+            }
+            match frame.waiting.pop() {
+                Some((directory, shown)) => {
+                    self.report.directories += 1;
+                    frames.push(Frame::new(directory, shown));
+                }
+                None => drop(frames.pop()),
+            }
+        }
+        Ok(())
+    }
+
+    async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
+        let page = match frame.listing.next_page_of_any(&self.session).await {
+            Ok(Some(page)) => page,
+            Ok(None) => {
+                frame.ended = true;
+                return Ok(());
+            }
+            Err(error) if error.is_hopeless() => return Err(error),
+            Err(error) => {
+                frame.ended = true;
+                self.fail(frame.shown.clone(), error);
+                return Ok(());
+            }
+        };
+        for found in page {
+            let shown = format!("{}/{}", frame.shown, found.name.as_str());
+            match found.directory() {
+                Some(directory) => frame.waiting.push((Arc::clone(directory), shown)),
+                None => self.begin(found, shown).await?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads a file beside the others, once there is room for it.
+    async fn begin(&mut self, found: Found, shown: String) -> Result<(), ClientError> {
+        let room = Arc::clone(&self.files).acquire_owned().await;
+        let room = room.map_err(|_| ClientError::Stopped)?;
+        while let Some(read) = self.tasks.try_join_next() {
+            self.count(read.map_err(|_| ClientError::Stopped)?)?;
+        }
+        let (session, progress) = (self.session.clone(), Arc::clone(&self.progress));
+        self.tasks.spawn(async move {
+            let bytes = read(&session, &found, &shown, progress.as_ref()).await;
+            drop(room);
+            Read { shown, kind: found.kind(), bytes }
+        });
+        Ok(())
+    }
+
+    fn count(&mut self, read: Read) -> Result<(), ClientError> {
+        let Read { shown, kind, bytes } = read;
+        let bytes = match bytes {
+            Ok(bytes) => bytes,
+            // The nodes that have this file may be away, and others not.
+            Err(error @ ClientError::Unavailable { .. }) => {
+                self.unanswered += 1;
+                if self.unanswered >= UNANSWERED_MAX {
+                    return Err(error);
+                }
+                self.fail(shown, error);
+                return Ok(());
+            }
+            Err(error) if error.is_hopeless() => return Err(error),
+            Err(error) => {
+                self.fail(shown, error);
+                return Ok(());
+            }
+        };
+        self.unanswered = 0;
+        self.report.bytes += bytes;
+        match kind {
+            Kind::Symlink => self.report.symlinks += 1,
+            _ => self.report.files += 1,
+        }
+        self.progress.done(&shown);
+        Ok(())
+    }
+
+    fn fail(&mut self, shown: String, error: ClientError) {
+        self.progress.failed(&shown, &error);
+        self.report.fail(shown, error);
+    }
+}
+
+impl Frame {
+    fn new(directory: Arc<Directory>, shown: String) -> Self {
+        let listing = Listing::of(directory, all_of_a_small_file(), false, PAGE);
+        Self { shown, listing, ended: false, waiting: Vec::new() }
+    }
+}
+
+/// Reads the present version of a file from the first byte to the last.
+async fn read(
+    session: &Session,
+    found: &Found,
+    shown: &str,
+    progress: &dyn Progress,
+) -> Result<u64, ClientError> {
+    let content = Content::current(session, found, shown)?;
+    let length = content.length;
+    progress.found(1, length);
+    let mut reader = FileReader::new(session, content, 0, length);
+    while let Some(piece) = reader.next().await? {
+        progress.bytes(piece.len() as u64);
+    }
+    Ok(length)
+}

@@ -1,0 +1,117 @@
+//! Resolving one difference. Each function looks at the present state with current keys, and fails with a conflict if that is not
+//! what the comparison saw.
+
+use std::collections::HashSet;
+
+use coffer_model::id::InodeId;
+
+use super::compare::{attributes, is_same_content};
+use super::{Changed, Extra, Missing, changed_meanwhile};
+use crate::file::restore::restoring;
+use crate::metadata::inode::Found;
+use crate::namespace::names::required;
+use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::resolve::attrs_and_head;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Gives a file or directory its name back, in place of `displaced`.
+pub(super) async fn link(
+    session: &Session,
+    item: &Missing,
+    displaced: Option<&Found>,
+    roots: &[InodeId],
+) -> Result<Vec<AccessEffect>, ClientError> {
+    let path = &item.path;
+    let mut attempts = session.attempts(path.to_string());
+    loop {
+        let located = session.locate_to_link(path, attrs_and_head()).await?;
+        if located.current().is_some_and(|found| found.inode() == item.then.inode()) {
+            return Ok(Vec::new());
+        }
+        let source = session.current(&item.was_in, &item.then).await?;
+        let is_as_compared = located.parent.inode == item.parent
+            && located
+                .current()
+                .is_none_or(|found| displaced.is_some_and(|it| is_unchanged(it, found)))
+            && source
+                .live_in
+                .as_ref()
+                .is_none_or(|above| above.iter().any(|it| roots.contains(it)));
+        if !is_as_compared {
+            return Err(changed_meanwhile(path));
+        }
+        let guards = located.current().and_then(required).into_iter().collect();
+        match session.link_displacing(&source, Target { path, located: &located }, guards).await? {
+            Ok(effects) => return Ok(effects),
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
+        }
+    }
+}
+
+/// Gives a file or directory its earlier content and attributes.
+pub(super) async fn revert(session: &Session, item: &Changed) -> Result<(), ClientError> {
+    let Changed { path, then, now } = item;
+    let mut attempts = session.attempts(path.to_string());
+    loop {
+        let located = session.locate_to_change(path, attrs_and_head()).await?;
+        let found = located
+            .current()
+            .filter(|found| found.inode() == then.inode())
+            .ok_or_else(|| changed_meanwhile(path))?;
+        let mut ops = Vec::new();
+        if let (Some(wanted), Some(current)) = (&then.head, &found.head)
+            && !is_same_content(&wanted.leaf, &current.leaf)
+        {
+            if !is_unchanged(now, found) {
+                return Err(changed_meanwhile(path));
+            }
+            ops.push(restoring(found, wanted, current));
+        }
+        if let (Some(wanted), Some(current)) = (attributes(session, then)?, &found.attrs)
+            && attributes(session, found)?.as_ref() != Some(&wanted)
+        {
+            if now.attrs.as_ref().is_none_or(|compared| compared.hash != current.hash) {
+                return Err(changed_meanwhile(path));
+            }
+            ops.push(session.attrs_op(
+                &found.vault,
+                found.inode(),
+                found.secret.keys()?,
+                current,
+                &|attrs| *attrs = wanted.clone(),
+            )?);
+        }
+        if ops.is_empty() {
+            return Ok(());
+        }
+        match session.apply_guarded(ops).await? {
+            Ok(_) => return Ok(()),
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
+        }
+    }
+}
+
+/// Removes an extra name, unless linking has already freed or replaced it.
+pub(super) async fn remove(
+    session: &Session,
+    item: &Extra,
+    linked: &HashSet<InodeId>,
+    is_kept: bool,
+) -> Result<(), ClientError> {
+    let located = session.locate(&item.path, attrs_and_head()).await?;
+    match located.current().filter(|found| !linked.contains(&found.inode())) {
+        None => Ok(()),
+        Some(found) if !is_unchanged(&item.found, found) => Err(changed_meanwhile(&item.path)),
+        Some(_) if is_kept => Err(ClientError::Invalid {
+            what: "not removed, because other files could not be restored".to_owned(),
+        }),
+        Some(found) => session.remove_if(&item.path, true, &found.etag()).await,
+    }
+}
+
+/// A key rotation changes an entry, but neither its inode nor its version.
+fn is_unchanged(compared: &Found, found: &Found) -> bool {
+    let state = |it: &Found| (it.inode(), it.head.as_ref().map(|head| head.hash));
+    state(compared) == state(found)
+}

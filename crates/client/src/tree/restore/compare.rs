@@ -1,0 +1,260 @@
+//! Finding the differences between a directory at two revisions.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+
+use coffer_crypto::content::Attrs;
+use coffer_model::id::InodeId;
+use coffer_model::name::RemotePath;
+use coffer_model::object::{HeadLeaf, Kind};
+use futures_util::future::{FutureExt, join_all};
+
+use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile};
+use crate::metadata::inode::{Directory, Found, open_attributes};
+use crate::metadata::verify::{Current, Listing};
+use crate::namespace::resolve::{Place, attrs_and_head, join};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Names requested at a time.
+const PAGE: u32 = 500;
+/// Differences that are held in memory.
+const DIFFERENCES_MAX: usize = 500_000;
+
+struct Comparison<'a> {
+    then: &'a Session,
+    now: &'a Session,
+    tally: &'a mut Tally,
+    plan: Plan,
+    /// Missing names whose inodes are still to be found.
+    unlocated: Vec<Missing>,
+    /// Directories that are still to be compared: the path, and the directory as it was and as it is.
+    pending: Vec<(RemotePath, Arc<Directory>, Arc<Directory>)>,
+}
+
+pub(super) async fn compare(
+    then: &Session,
+    now: &Session,
+    tally: &mut Tally,
+) -> Result<Plan, ClientError> {
+    let path = tally.root.clone();
+    let mut comparison = Comparison {
+        then,
+        now,
+        tally,
+        plan: Plan::default(),
+        unlocated: Vec::new(),
+        pending: Vec::new(),
+    };
+    match then.place(&path, attrs_and_head()).await? {
+        Place::Top | Place::Way(_) => {
+            return Err(ClientError::Invalid {
+                what: format!("cannot restore {path}; name a home or a shared folder"),
+            });
+        }
+        Place::Home(root) => {
+            comparison.plan.roots.push(root.inode);
+            comparison.pending.push((path, Arc::clone(&root), root));
+        }
+        Place::Name(located) => {
+            let (was_in, was) = (Arc::clone(&located.parent), located.live(&path)?);
+            if was.kind() != Kind::Directory {
+                return Err(ClientError::NotADirectory { what: path.to_string() });
+            }
+            was.secret.keys()?;
+            let located = now.locate(&path, attrs_and_head()).await?;
+            let current = located.current().cloned();
+            comparison.plan.roots.extend([&was].into_iter().chain(&current).map(Found::inode));
+            comparison.name(path, (&was_in, located.parent.inode), Some(was), current)?;
+        }
+    }
+    loop {
+        comparison.locate_missing().await?;
+        let Some((path, was, is)) = comparison.pending.pop() else { return Ok(comparison.plan) };
+        match comparison.directory(&path, &was, is).await {
+            // The user may not see its past.
+            Err(error @ (ClientError::Denied { .. } | ClientError::Invalid { .. }))
+                if path != comparison.tally.root && !comparison.is_full() =>
+            {
+                comparison.tally.fail(&path, error)?
+            }
+            compared => compared?,
+        }
+    }
+}
+
+impl Comparison<'_> {
+    /// Merges the two listings of a directory, which are in the order of their tags.
+    async fn directory(
+        &mut self,
+        path: &RemotePath,
+        was_in: &Arc<Directory>,
+        is_in: Arc<Directory>,
+    ) -> Result<(), ClientError> {
+        let listing = |directory| Listing::of(directory, attrs_and_head(), false, PAGE);
+        let mut then = Names::of(self.then, listing(Arc::clone(was_in)));
+        let mut now = Names::of(self.now, listing(is_in));
+        loop {
+            let (earlier, later) = (then.tag().await?, now.tag().await?);
+            let next = earlier.into_iter().chain(later).min();
+            let was = if earlier == next { then.take() } else { None };
+            let current = if later == next { now.take() } else { None };
+            let Some(found) = was.as_ref().or(current.as_ref()) else { return Ok(()) };
+            self.name(join(path, &found.name)?, (was_in, was_in.inode), was, current)?;
+            if self.unlocated.len() >= IN_FLIGHT {
+                self.locate_missing().await?;
+            }
+            if self.is_full() {
+                let what = format!(
+                    "more than {DIFFERENCES_MAX} names differ; restore the subdirectories one by one"
+                );
+                return Err(ClientError::Invalid { what });
+            }
+        }
+    }
+
+    fn name(
+        &mut self,
+        path: RemotePath,
+        (was_in, parent): (&Arc<Directory>, InodeId),
+        then: Option<Found>,
+        now: Option<Found>,
+    ) -> Result<(), ClientError> {
+        match (then, now) {
+            (Some(then), Some(now)) if then.inode() == now.inode() => self.inode(path, then, now),
+            (then, now) => {
+                self.plan.extra.extend(now.map(|found| Extra { path: path.clone(), found }));
+                self.unlocated.extend(then.map(|then| Missing {
+                    path,
+                    parent,
+                    then,
+                    was_in: Arc::clone(was_in),
+                    now_in: Vec::new(),
+                }));
+                Ok(())
+            }
+        }
+    }
+
+    /// Compares two states of one file or directory.
+    fn inode(&mut self, path: RemotePath, then: Found, now: Found) -> Result<(), ClientError> {
+        if now.is_closed() {
+            return Ok(());
+        }
+        if then.is_closed() {
+            let what = format!("you had no access to {path} at that time");
+            return self.tally.fail(&path, ClientError::Denied { what });
+        }
+        if let (Some(was), Some(is)) = (then.directory(), now.directory()) {
+            self.pending.push((path.clone(), Arc::clone(was), Arc::clone(is)));
+        }
+        let heads = then.head.as_ref().zip(now.head.as_ref());
+        let payload = |found: &Found| found.attrs.as_ref().map(|attrs| attrs.leaf.payload);
+        if heads.is_some_and(|(then, now)| !is_same_content(&then.leaf, &now.leaf))
+            || payload(&then) != payload(&now)
+                && attributes(self.now, &then)? != attributes(self.now, &now)?
+        {
+            self.plan.changed.push(Changed { path, then, now });
+        }
+        Ok(())
+    }
+
+    /// Finds where the missing inodes are. One that was moved out of the directory is left alone with everything below it.
+    async fn locate_missing(&mut self) -> Result<(), ClientError> {
+        let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
+        let found =
+            join_all(missing.iter().map(|item| session.current(&item.was_in, &item.then).boxed()))
+                .await;
+        for (mut item, current) in missing.into_iter().zip(found) {
+            let is_inside = |current: &Current| {
+                // A subdirectory may have taken the place of the directory itself.
+                item.path != self.tally.root && self.plan.roots.contains(&current.found.inode())
+                    || current
+                        .live_in
+                        .as_ref()
+                        .is_none_or(|above| above.iter().any(|it| self.plan.roots.contains(it)))
+            };
+            let Current { found, live_in, .. } = match current {
+                Ok(current) if is_inside(&current) => current,
+                Ok(_) | Err(ClientError::Denied { .. }) => {
+                    let what =
+                        "it was moved out of the directory, and stays where it is".to_owned();
+                    self.tally.leave_alone(&item.path, ClientError::Invalid { what });
+                    if item.path == self.tally.root {
+                        // Nothing is restored, so the directory that has the path now stays.
+                        self.plan.extra.clear();
+                    }
+                    continue;
+                }
+                Err(error) => {
+                    self.tally.fail(&item.path, error)?;
+                    continue;
+                }
+            };
+            item.now_in = live_in.unwrap_or_default();
+            let changed = found
+                .attrs
+                .as_ref()
+                .map(|it| it.sequence)
+                .max(found.head.as_ref().map(|it| it.sequence));
+            if changed >= Some(session.at()) {
+                self.tally.keep(&item);
+                self.tally.leave_alone(&item.path, changed_meanwhile(&item.path));
+                continue;
+            }
+            self.inode(item.path.clone(), item.then.clone(), found)?;
+            self.plan.missing.push(item);
+        }
+        Ok(())
+    }
+
+    fn is_full(&self) -> bool {
+        self.plan.missing.len() + self.plan.changed.len() + self.plan.extra.len() > DIFFERENCES_MAX
+    }
+}
+
+/// The decrypted attributes. Equal ones differ in their ciphertext.
+pub(super) fn attributes(session: &Session, found: &Found) -> Result<Option<Attrs>, ClientError> {
+    let open = |attrs| {
+        open_attributes(&session.connection().cluster, found.inode(), found.secret.keys()?, attrs)
+    };
+    found.attrs.as_ref().map(open).transpose()
+}
+
+/// Whether two versions hold the same, as one that was brought back does.
+pub(super) fn is_same_content(one: &HeadLeaf, other: &HeadLeaf) -> bool {
+    let HeadLeaf { version, restored, .. } = *other;
+    HeadLeaf { version, restored, ..one.clone() } == *other
+}
+
+/// The names of a directory, one after the other.
+struct Names<'a> {
+    session: &'a Session,
+    listing: Listing,
+    page: VecDeque<Found>,
+    ended: bool,
+}
+
+impl<'a> Names<'a> {
+    fn of(session: &'a Session, listing: Listing) -> Self {
+        Self { session, listing, page: VecDeque::new(), ended: false }
+    }
+
+    /// The tag of the next one; none at the end.
+    async fn tag(&mut self) -> Result<Option<coffer_model::id::NameTag>, ClientError> {
+        while self.page.is_empty() && !self.ended {
+            match self.listing.next_page_of_any(self.session).await {
+                Ok(Some(page)) => self.page = page.into(),
+                Ok(None) => self.ended = true,
+                // It was purged, and what was in it with it.
+                Err(ClientError::NotFound { .. }) => self.ended = true,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(self.page.front().map(|found| found.key.tag))
+    }
+
+    fn take(&mut self) -> Option<Found> {
+        self.page.pop_front()
+    }
+}

@@ -1,0 +1,100 @@
+//! What of a tree is left out: names that somebody excludes, and other file systems.
+
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+
+use glob::{MatchOptions, Pattern};
+
+use crate::tree::sync::below;
+use crate::types::error::ClientError;
+
+/// A star does not reach over a slash; two do.
+const BELOW: MatchOptions = MatchOptions {
+    case_sensitive: true,
+    require_literal_separator: true,
+    require_literal_leading_dot: false,
+};
+
+/// What of a tree is taken.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[must_use]
+pub struct Selection {
+    /// Names, wherever they are.
+    names: Vec<Pattern>,
+    /// Paths below the top of the tree.
+    paths: Vec<Pattern>,
+    one_file_system: bool,
+}
+
+impl Selection {
+    /// All of it.
+    pub const fn all() -> Self {
+        Self { names: Vec::new(), paths: Vec::new(), one_file_system: false }
+    }
+
+    /// All but what matches a pattern of `*`, `?` and `[…]`, with everything below it. A pattern with a slash in it is of the
+    /// path below the top of the tree, and `**` stands for any directories there; one without is of a name anywhere.
+    pub fn without(excluded: &[String], one_file_system: bool) -> Result<Self, ClientError> {
+        let mut selection = Self { one_file_system, ..Self::all() };
+        for text in excluded {
+            let text = text.trim_end_matches('/');
+            let pattern = Pattern::new(text.trim_start_matches('/')).map_err(|error| {
+                let what = format!("the pattern {text} cannot be read: {error}");
+                ClientError::Invalid { what }
+            })?;
+            let patterns =
+                if text.contains('/') { &mut selection.paths } else { &mut selection.names };
+            patterns.push(pattern);
+        }
+        Ok(selection)
+    }
+
+    /// Whether a name is taken, if the directory `above` it is: a path below the top of the tree.
+    pub(crate) fn takes(&self, above: &str, name: &str) -> bool {
+        if self.names.iter().any(|pattern| pattern.matches_with(name, BELOW)) {
+            return false;
+        }
+        if self.paths.is_empty() {
+            return true;
+        }
+        let path = below(above, name);
+        !self.paths.iter().any(|pattern| pattern.matches_with(&path, BELOW))
+    }
+
+    /// Whether what is in a directory is taken, where the top of the tree is on this device.
+    pub(crate) fn enters(&self, directory: &Metadata, top: u64) -> bool {
+        !self.one_file_system || directory.dev() == top
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Goal: patterns mean what they mean to `rsync` and `tar`.
+    #[test]
+    fn what_is_excluded() {
+        let rows: &[(&str, &[&str], &[&str])] = &[
+            ("*.o", &["a.o", "deep/er/b.o", ".o"], &["a.c", "a.o/x"]),
+            ("node_modules/", &["node_modules", "app/node_modules"], &["node_modules2"]),
+            ("/build", &["build"], &["app/build"]),
+            ("docs/*.tmp", &["docs/a.tmp"], &["docs/deep/a.tmp", "a.tmp"]),
+            ("docs/**/*.tmp", &["docs/a.tmp", "docs/deep/er/a.tmp"], &["a.tmp"]),
+        ];
+        for (pattern, excluded, taken) in rows {
+            let selection = Selection::without(&[(*pattern).to_owned()], false).unwrap();
+            let takes = |path: &str| {
+                let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
+                selection.takes(above, name)
+            };
+            for path in *excluded {
+                assert!(!takes(path), "{pattern}: {path}");
+            }
+            for path in *taken {
+                assert!(takes(path), "{pattern}: {path}");
+            }
+        }
+        assert!(Selection::without(&["a[".to_owned()], false).is_err());
+    }
+}

@@ -1,0 +1,334 @@
+//! Batches that form by themselves: while calls are under way, what arrives meanwhile gathers, and the
+//! next call takes as much of it as fits. A lone item goes at once; under load batches become full.
+//!
+//! One task per batcher owns the queue and the calls. It ends when the last handle is dropped.
+
+mod window;
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use self::window::Window;
+use crate::types::error::ClientError;
+
+/// How many items may wait in the channel; further senders wait themselves.
+const QUEUE_MAX: usize = 1024;
+
+/// The bounds of a batch and of the calls.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Limits {
+    /// The most items in one call.
+    pub(crate) items_max: usize,
+    /// The most bytes in one call; a single larger item goes alone.
+    pub(crate) bytes_max: usize,
+    /// With calls under way, a batch below this many bytes waits for more.
+    pub(crate) eager_bytes: usize,
+    /// The most calls under way.
+    pub(crate) calls_max: usize,
+}
+
+/// What of an item counts for planning.
+pub(crate) struct Weight {
+    /// Only items of one group go together.
+    pub(crate) group: Bytes,
+    /// What the item weighs.
+    pub(crate) bytes: usize,
+}
+
+/// Which items of a queue the next call takes, by position; none if it is better to wait. Items of one
+/// group keep their order.
+pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usize> {
+    let Some(first) = queue.first() else { return Vec::new() };
+    if calls >= limits.calls_max {
+        return Vec::new();
+    }
+    let (mut taken, mut bytes, mut full) = (Vec::new(), 0, false);
+    for (at, weight) in queue.iter().enumerate() {
+        if weight.group != first.group {
+            continue;
+        }
+        let fits = taken.is_empty() || bytes + weight.bytes <= limits.bytes_max;
+        if !fits || taken.len() == limits.items_max {
+            full = true;
+            break;
+        }
+        taken.push(at);
+        bytes += weight.bytes;
+    }
+    let worth_it = full || calls == 0 || bytes >= limits.eager_bytes;
+    if worth_it { taken } else { Vec::new() }
+}
+
+struct Waiting<I, O> {
+    weight: Weight,
+    item: I,
+    reply: oneshot::Sender<Result<O, ClientError>>,
+}
+
+/// The answer to one item, on its way.
+pub(crate) struct Pending<O>(oneshot::Receiver<Result<O, ClientError>>);
+
+impl<O> Pending<O> {
+    /// Waits for the answer.
+    pub(crate) async fn answer(self) -> Result<O, ClientError> {
+        self.0.await.unwrap_or(Err(ClientError::Stopped))
+    }
+}
+
+/// Gathers items of type `I` into calls that give an `O` for each.
+pub(crate) struct Batcher<I, O> {
+    queue: mpsc::Sender<Waiting<I, O>>,
+}
+
+impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
+    /// Starts a batcher; `call` answers one batch of one group, item by item in order, or fails it as
+    /// a whole.
+    pub(crate) fn start<C, F>(limits: Limits, call: C) -> Self
+    where
+        C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
+        F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
+    {
+        Self::start_with(limits, |_| true, call)
+    }
+
+    /// The same where an answer may lack the bytes that its item weighs; `has_bytes` tells.
+    pub(crate) fn start_with<C, F>(limits: Limits, has_bytes: fn(&O) -> bool, call: C) -> Self
+    where
+        C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
+        F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
+    {
+        let (queue, items) = mpsc::channel(QUEUE_MAX);
+        tokio::spawn(run(limits, items, has_bytes, call));
+        Self { queue }
+    }
+
+    /// Hands in an item. Items handed in one after the other are taken in that order.
+    pub(crate) async fn hand_in(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
+        let (reply, answer) = oneshot::channel();
+        let waiting = Waiting { weight, item, reply };
+        self.queue.send(waiting).await.map_err(|_| ClientError::Stopped)?;
+        Ok(Pending(answer))
+    }
+
+    /// Hands in an item and waits for its answer.
+    pub(crate) async fn answer(&self, weight: Weight, item: I) -> Result<O, ClientError> {
+        self.hand_in(weight, item).await?.answer().await
+    }
+}
+
+async fn run<I, O, C, F>(
+    limits: Limits,
+    mut items: mpsc::Receiver<Waiting<I, O>>,
+    has_bytes: fn(&O) -> bool,
+    call: C,
+) where
+    I: Send + 'static,
+    O: Send + 'static,
+    C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
+    F: Future<Output = Result<Vec<Result<O, ClientError>>, ClientError>> + Send + 'static,
+{
+    let mut queue: VecDeque<Waiting<I, O>> = VecDeque::new();
+    let mut calls = JoinSet::new();
+    let mut window = Window::new();
+    let mut open = true;
+    while open || !queue.is_empty() || !calls.is_empty() {
+        while let Some(room) = queue.front().and_then(|first| window.room_for(first.weight.bytes)) {
+            let limits = Limits { bytes_max: limits.bytes_max.min(room), ..limits };
+            let weights: Vec<&Weight> = queue.iter().map(|waiting| &waiting.weight).collect();
+            let next = plan(&limits, &weights, calls.len());
+            let batch = take(&mut queue, &next);
+            let Some(first) = batch.first() else { break };
+            let group = first.weight.group.clone();
+            let begun = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
+            let (items, replies): (Vec<I>, Vec<_>) =
+                batch.into_iter().map(|waiting| (waiting.item, waiting.reply)).unzip();
+            let answers = call(group, items);
+            calls.spawn(async move {
+                let answers = answers.await;
+                let has_all = |all: &Vec<Result<O, _>>| all.iter().flatten().all(has_bytes);
+                let carried = answers.as_ref().map(has_all).map_err(Clone::clone);
+                reply_all(replies, answers);
+                (begun, carried)
+            });
+        }
+        let is_held_back =
+            queue.front().is_some_and(|first| window.room_for(first.weight.bytes).is_none());
+        tokio::select! {
+            item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
+                Some(item) => {
+                    queue.push_back(item);
+                    // What has arrived together goes together.
+                    while queue.len() < QUEUE_MAX && let Ok(item) = items.try_recv() {
+                        queue.push_back(item);
+                    }
+                }
+                None => open = false,
+            },
+            Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
+                Ok((call, Ok(true))) => window.answered(&call),
+                // In an outage each call that the window holds back would use up its attempts after the one before.
+                Ok((call, Err(outage @ ClientError::Unavailable { .. }))) if is_held_back => {
+                    window.failed(&call);
+                    reply_all(queue.drain(..).map(|waiting| waiting.reply).collect(), Err(outage));
+                }
+                Ok((call, _)) => window.failed(&call),
+                // A call has panicked. All who wait are told that the session has stopped.
+                Err(_) => return,
+            },
+        }
+    }
+}
+
+/// Takes the items at these ascending positions out of the queue.
+fn take<T>(queue: &mut VecDeque<T>, positions: &[usize]) -> Vec<T> {
+    let in_front = positions.iter().enumerate().all(|(at, position)| at == *position);
+    if in_front {
+        return queue.drain(..positions.len()).collect();
+    }
+    let mut taken = Vec::with_capacity(positions.len());
+    let mut rest = VecDeque::with_capacity(queue.len());
+    for (at, item) in queue.drain(..).enumerate() {
+        if positions.binary_search(&at).is_ok() {
+            taken.push(item);
+        } else {
+            rest.push_back(item);
+        }
+    }
+    *queue = rest;
+    taken
+}
+
+fn reply_all<O>(
+    replies: Vec<oneshot::Sender<Result<O, ClientError>>>,
+    answers: Result<Vec<Result<O, ClientError>>, ClientError>,
+) {
+    // Whoever has gone away needs no answer.
+    match answers {
+        Ok(answers) => {
+            for (reply, answer) in replies.into_iter().zip(answers) {
+                let _ = reply.send(answer);
+            }
+        }
+        Err(error) => {
+            for reply in replies {
+                let _ = reply.send(Err(error.clone()));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+
+    use futures_util::future::join_all;
+    use tokio::time::{Duration, Instant, sleep, timeout};
+
+    use super::*;
+
+    const LIMITS: Limits = Limits { items_max: 3, bytes_max: 100, eager_bytes: 50, calls_max: 2 };
+
+    fn weight(group: &'static str, bytes: usize) -> Weight {
+        Weight { group: Bytes::from_static(group.as_bytes()), bytes }
+    }
+
+    /// Sends 24 MiB over a line that takes so long for each one, after a round trip of a second; a call fails after 20 seconds.
+    /// Gives how many arrived, and the seconds for all.
+    async fn over_a_line(per_mib: Duration) -> (usize, u64) {
+        let limits = Limits { items_max: 4, bytes_max: 4 << 20, eager_bytes: 0, calls_max: 16 };
+        let line = Arc::new(tokio::sync::Mutex::new(()));
+        let batcher = Batcher::start(limits, move |_, items: Vec<()>| {
+            let line = Arc::clone(&line);
+            let carried = async move {
+                sleep(Duration::from_secs(1)).await;
+                for () in &items {
+                    let _line = line.lock().await;
+                    sleep(per_mib).await;
+                }
+                items.into_iter().map(Ok).collect()
+            };
+            let late = ClientError::Unavailable { detail: "no answer in time".to_owned() };
+            async { timeout(Duration::from_secs(20), carried).await.or(Err(late)) }
+        });
+        let began = Instant::now();
+        let answers = join_all((0..24).map(|_| batcher.answer(weight("a", 1 << 20), ()))).await;
+        (answers.iter().flatten().count(), began.elapsed().as_secs())
+    }
+
+    /// Goal: a slow line gets no more than it carries in time, a long one is filled, and a dead one is given up soon.
+    #[tokio::test(start_paused = true)]
+    async fn calls_under_way_suit_the_line() {
+        for ms in [1000, 1900, 4000, 8000] {
+            assert_eq!(over_a_line(Duration::from_millis(ms)).await.0, 24, "{ms} ms for a MiB");
+        }
+        let (arrived, seconds) = over_a_line(Duration::ZERO).await;
+        assert!(arrived == 24 && seconds <= 5, "{arrived} in {seconds} s");
+        assert_eq!(over_a_line(Duration::from_secs(3600)).await, (0, 20));
+    }
+
+    #[test]
+    fn batches_are_planned_within_their_bounds() {
+        type Row<'a> = (&'a [(&'a str, usize)], usize, &'a [usize]);
+        let rows: &[Row<'_>] = &[
+            (&[], 0, &[]),
+            // A lone item goes at once, but waits while calls are under way.
+            (&[("a", 1)], 0, &[0]),
+            (&[("a", 1)], 1, &[]),
+            (&[("a", 60)], 1, &[0]),
+            (&[("a", 60)], 2, &[]),
+            // Full by items, full by bytes.
+            (&[("a", 1), ("a", 1), ("a", 1), ("a", 1)], 1, &[0, 1, 2]),
+            (&[("a", 40), ("a", 40), ("a", 40)], 1, &[0, 1]),
+            (&[("a", 500), ("a", 1)], 1, &[0]),
+            // Order within a group is kept: nothing overtakes what did not fit.
+            (&[("a", 80), ("a", 40), ("a", 1)], 0, &[0]),
+            // Other groups wait for their own call.
+            (&[("a", 1), ("b", 1), ("a", 1)], 0, &[0, 2]),
+        ];
+        for (queue, calls, expected) in rows {
+            let weights: Vec<Weight> = queue
+                .iter()
+                .map(|(group, bytes)| Weight {
+                    group: group.as_bytes().to_vec().into(),
+                    bytes: *bytes,
+                })
+                .collect();
+            let queue: Vec<&Weight> = weights.iter().collect();
+            assert_eq!(plan(&LIMITS, &queue, *calls), *expected, "{calls}");
+        }
+    }
+
+    #[tokio::test]
+    async fn every_item_gets_its_own_answer_in_order_within_a_group() {
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let log = Arc::clone(&seen);
+        let limits = Limits { calls_max: 1, ..LIMITS };
+        let batcher = Batcher::start(limits, move |_, items: Vec<u32>| {
+            log.lock().unwrap().extend(items.clone());
+            async move {
+                tokio::task::yield_now().await;
+                if items.contains(&13) {
+                    return Err(ClientError::NotLoggedIn);
+                }
+                Ok(items.into_iter().map(|item| Ok(item * 2)).collect())
+            }
+        });
+        let mut pending = Vec::new();
+        for item in 0..50u32 {
+            pending.push((item, batcher.hand_in(weight("a", 30), item).await.unwrap()));
+        }
+        let mut failed = 0;
+        for (item, answer) in pending {
+            match answer.answer().await {
+                Ok(answer) => assert_eq!(answer, item * 2),
+                Err(_) => failed += 1,
+            }
+        }
+        assert!((1..=3).contains(&failed));
+        assert_eq!(*seen.lock().unwrap(), (0..50).collect::<Vec<u32>>());
+    }
+}

@@ -1,0 +1,127 @@
+//! Repeating an operation that lost a race for a name. It looks again and tries once more, after a wait that grows.
+//! Operations of one session that lost over the same name queue up, so that they compete with newcomers and other
+//! sessions, but not with each other.
+
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use coffer_service::grpc::retry::{Backoff, Jitter};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::{Instant, timeout_at};
+
+use crate::types::error::ClientError;
+
+/// Names share so many queues; operations on two names that share one may wait for each other.
+const QUEUES: usize = 64;
+/// How long an operation goes on losing before it gives up.
+const RETRY_FOR: Duration = Duration::from_secs(60);
+/// How often an operation retries because its file is gone. The name may have another file by now, or the file may be purged.
+const MISSING_MAX: u32 = 12;
+const BACKOFF: Backoff =
+    Backoff { first: Duration::from_millis(4), max: Duration::from_millis(250), attempts: 1000 };
+
+/// The queues of a session.
+pub(crate) struct ConflictQueues {
+    hasher: RandomState,
+    queues: Vec<Arc<Mutex<()>>>,
+}
+
+impl Default for ConflictQueues {
+    fn default() -> Self {
+        Self { hasher: RandomState::new(), queues: (0..QUEUES).map(|_| Arc::default()).collect() }
+    }
+}
+
+impl ConflictQueues {
+    /// The attempts of one operation on `what`. They cost nothing until one of them is lost.
+    pub(crate) fn attempts(&self, what: impl Into<String>) -> ConflictRetry {
+        let what = what.into();
+        let at = self.hasher.hash_one(&what) % QUEUES as u64;
+        let queue = &self.queues[usize::try_from(at).unwrap_or_default()];
+        let (queue, jitter) = (Arc::clone(queue), Jitter::random());
+        ConflictRetry { what, queue, turn: None, deadline: None, lost: 0, missing: 0, jitter }
+    }
+}
+
+/// One operation's attempts.
+pub(crate) struct ConflictRetry {
+    what: String,
+    queue: Arc<Mutex<()>>,
+    turn: Option<OwnedMutexGuard<()>>,
+    /// Counted from the first loss: what came before may have been a long upload.
+    deadline: Option<Instant>,
+    lost: u32,
+    missing: u32,
+    jitter: Jitter,
+}
+
+impl ConflictRetry {
+    /// Counts an attempt that did not find its file; returns whether another is allowed.
+    pub(crate) const fn allows_missing(&mut self) -> bool {
+        self.missing += 1;
+        self.missing <= MISSING_MAX
+    }
+
+    /// Waits until another attempt is worth it; fails when there were enough.
+    pub(crate) async fn next_attempt(&mut self) -> Result<(), ClientError> {
+        let conflict = || ClientError::Conflict { what: self.what.clone() };
+        let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + RETRY_FOR);
+        if Instant::now() > deadline {
+            return Err(conflict());
+        }
+        let delay = BACKOFF.delay(self.lost, &mut self.jitter).ok_or_else(conflict)?;
+        self.lost += 1;
+        if self.turn.is_none() {
+            let turn = timeout_at(deadline, Arc::clone(&self.queue).lock_owned()).await;
+            self.turn = Some(turn.map_err(|_| conflict())?);
+            return Ok(());
+        }
+        tokio::time::sleep(delay).await;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn those_who_lost_over_one_name_go_one_by_one() {
+        let queues = ConflictQueues::default();
+        let mut first = queues.attempts("name");
+        first.next_attempt().await.unwrap();
+        let mut second = queues.attempts("name");
+        let waits = tokio::time::timeout(Duration::from_secs(1), second.next_attempt()).await;
+        assert!(waits.is_err());
+        first.next_attempt().await.unwrap();
+        drop(first);
+        second.next_attempt().await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_end() {
+        let mut attempts = ConflictQueues::default().attempts("name");
+        let mut lost = 0;
+        while attempts.next_attempt().await.is_ok() {
+            lost += 1;
+            assert!(lost <= BACKOFF.attempts);
+        }
+        assert!(
+            matches!(attempts.next_attempt().await, Err(ClientError::Conflict { what }) if what == "name")
+        );
+    }
+
+    /// Goal: nobody waits for ever behind an operation that does not end.
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_turn_ends() {
+        let queues = ConflictQueues::default();
+        let mut first = queues.attempts("name");
+        first.next_attempt().await.unwrap();
+        let began = Instant::now();
+        let waited = queues.attempts("name").next_attempt().await;
+        assert!(matches!(waited, Err(ClientError::Conflict { .. })), "{waited:?}");
+        assert_eq!(began.elapsed().as_secs(), RETRY_FOR.as_secs());
+    }
+}
