@@ -13,9 +13,9 @@ use coffer_client::{AccountOptions, Authority, ChunkRoute, Endpoint, Engine, Ses
 use coffer_model::name::{RemotePath, UserName};
 use serde_json::json;
 
-use crate::dev::Temporary;
-use crate::founding::authority_file;
-use crate::output;
+use crate::provision::bootstrap::authority_file;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 use ceilings::Ceilings;
 use cpu::Processes;
 use failover::FailoverArgs;

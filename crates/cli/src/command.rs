@@ -2,53 +2,13 @@
 //! prints; `account`, `moment` and `path` have what several of them need. [`Command::run`] shows where the others are. A
 //! new one is a file, its `mod` and `use` line, a line in [`Command`], and one in [`Command::run`].
 
-mod access;
-mod account;
-mod audit;
-mod check;
-mod cp;
-mod df;
-mod discover;
-mod doctor;
-mod du;
-mod find;
-mod fingerprint;
-mod get;
-mod group;
-mod login;
-mod logout;
-mod ls;
-mod many;
-mod messages;
-mod mkdir;
-mod moment;
-mod mv;
-mod passwd;
-mod path;
-mod peer;
-mod peers;
-mod publish;
-mod put;
-mod quota;
-mod recover;
-mod register;
-mod restore;
-mod rm;
-mod rotate_keys;
-mod selected;
-mod sessions;
-mod share;
-mod shared;
-mod stat;
-mod status;
-mod sync;
-mod trash;
-mod tree;
-mod unshare;
-mod users;
-mod version;
-mod versions;
-mod whoami;
+pub(crate) mod account;
+pub(crate) mod admin;
+pub(crate) mod cluster;
+pub(crate) mod files;
+pub(crate) mod history;
+pub(crate) mod peers;
+pub(crate) mod sharing;
 
 use std::path::PathBuf;
 
@@ -57,55 +17,55 @@ use clap::Subcommand;
 use coffer_client::TreeReport;
 use serde_json::Value;
 
-use self::access::Access;
-use self::audit::AuditCommand;
-use self::check::Check;
-use self::cp::Cp;
-use self::du::Du;
-use self::find::Find;
-use self::fingerprint::Fingerprint;
-use self::get::{Cat, Get};
-use self::group::GroupCommand;
-use self::login::Login;
-use self::ls::Ls;
-use self::messages::{InboxArgs, Receive, Send};
-use self::mkdir::Mkdir;
-use self::mv::Mv;
-use self::passwd::Passwd;
-use self::peer::Peer;
-use self::peers::Peers;
-use self::publish::{Publish, Search, Unpublish};
-use self::put::{Put, transfer_json};
-pub(crate) use self::quota::with_figures;
-use self::recover::Recover;
-use self::register::Register;
-use self::restore::Restore;
-use self::rm::Rm;
-use self::rotate_keys::RotateKeys;
-use self::sessions::SessionCommand;
-use self::share::Share;
-use self::shared::Shared;
-use self::stat::Stat;
-use self::sync::Sync;
-use self::trash::Trash;
-use self::tree::Tree;
-use self::unshare::Unshare;
-use self::users::Users;
-use self::versions::Versions;
-use crate::admin::{
+use crate::bench::{self, BenchArgs};
+use crate::command::account::fingerprint::Fingerprint;
+use crate::command::account::login::Login;
+use crate::command::account::passwd::Passwd;
+pub(crate) use crate::command::account::quota::with_figures;
+use crate::command::account::recover::Recover;
+use crate::command::account::register::Register;
+use crate::command::account::sessions::SessionCommand;
+use crate::command::admin::join::{self, JoinCommand};
+use crate::command::admin::pods::{self, ClusterSecretsArgs, TryArgs};
+use crate::command::admin::users::Users;
+use crate::command::admin::{
     self, AdminCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand, VolumeRole,
 };
-use crate::args::Global;
-use crate::bench::{self, BenchArgs};
-use crate::console::Console;
-use crate::dev::{self, DevArgs};
-use crate::exit::Partial;
-use crate::founding::Role;
-use crate::join::{self, JoinCommand};
-use crate::machines::{self, FoundArgs};
-use crate::output;
-use crate::pods::{self, ClusterSecretsArgs, TryArgs};
-use crate::roles::{self, AuthorityArgs, RoleArgs};
+use crate::command::cluster::audit::AuditCommand;
+use crate::command::files::check::Check;
+use crate::command::files::cp::Cp;
+use crate::command::files::du::Du;
+use crate::command::files::find::Find;
+use crate::command::files::get::{Cat, Get};
+use crate::command::files::ls::Ls;
+use crate::command::files::mkdir::Mkdir;
+use crate::command::files::mv::Mv;
+use crate::command::files::put::{Put, transfer_json};
+use crate::command::files::rm::Rm;
+use crate::command::files::stat::Stat;
+use crate::command::files::sync::Sync;
+use crate::command::files::tree::Tree;
+use crate::command::history::restore::Restore;
+use crate::command::history::trash::Trash;
+use crate::command::history::versions::Versions;
+use crate::command::peers::list::Peers;
+use crate::command::peers::messages::{InboxArgs, Receive, Send};
+use crate::command::peers::peer::Peer;
+use crate::command::peers::publish::{Publish, Search, Unpublish};
+use crate::command::sharing::access::Access;
+use crate::command::sharing::group::GroupCommand;
+use crate::command::sharing::rotate_keys::RotateKeys;
+use crate::command::sharing::share::Share;
+use crate::command::sharing::shared::Shared;
+use crate::command::sharing::unshare::Unshare;
+use crate::context::Console;
+use crate::provision::bootstrap::Role;
+use crate::provision::machines::{self, FoundArgs};
+use crate::server::dev::{self, DevArgs};
+use crate::server::roles::{self, AuthorityArgs, RoleArgs};
+use crate::ui::args::Global;
+use crate::ui::exit::Partial;
+use crate::ui::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepairCommand {
@@ -323,10 +283,10 @@ impl Command {
             Self::Register(args) => args.run(&console).await,
             Self::Login(args) => args.run(&console).await,
             Self::Sessions(command) => command.run(&console).await,
-            Self::Logout => logout::run(&console).await,
+            Self::Logout => crate::command::account::logout::run(&console).await,
             Self::Passwd(args) => args.run(&console).await,
             Self::Recover(args) => args.run(&console).await,
-            Self::Whoami => whoami::run(&console).await,
+            Self::Whoami => crate::command::account::whoami::run(&console).await,
             Self::Put(args) => args.run(&console).await,
             Self::Get(args) => args.run(&console).await,
             Self::Sync(args) => args.run(&console).await,
@@ -335,8 +295,10 @@ impl Command {
             Self::Tree(args) => args.run(&console).await,
             Self::Find(args) => args.run(&console).await,
             Self::Du(args) => args.run(&console).await,
-            Self::Df => df::run(&console).await,
-            Self::Quota { group } => quota::run(&console, group.as_deref()).await,
+            Self::Df => crate::command::cluster::df::run(&console).await,
+            Self::Quota { group } => {
+                crate::command::account::quota::run(&console, group.as_deref()).await
+            }
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,
@@ -345,7 +307,7 @@ impl Command {
             Self::Shared(args) => args.run(&console).await,
             Self::Audit(command) => command.run(&console).await,
             Self::Group(command) => command.run(&console).await,
-            Self::Discover => discover::run(&console).await,
+            Self::Discover => crate::command::peers::discover::run(&console).await,
             Self::Peer(args) => args.run(&console).await,
             Self::Peers(args) => args.run(&console).await,
             Self::Publish(args) => args.run(&console).await,
@@ -367,7 +329,7 @@ impl Command {
             Self::Check(args) => args.run(&console).await,
             Self::Repair(RepairCommand::Status) => console.repair_status().await,
             Self::Scrub(ScrubCommand::Status) => console.scrub_status().await,
-            Self::Version => version::run(&console).await,
+            Self::Version => crate::command::cluster::version::run(&console).await,
             Self::Bench(args) => {
                 bench::run(args, console.global.path.into(), console.global.json).await
             }

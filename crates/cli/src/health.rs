@@ -5,7 +5,7 @@
 
 use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus};
 
-use crate::output;
+use crate::ui::output;
 
 mod copies;
 mod processes;

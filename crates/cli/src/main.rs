@@ -1,27 +1,15 @@
 //! The one binary, `coffer`: what users type, the server roles, and a whole cluster for development.
 //! It only wires: every decision is in the crates it calls.
 
-mod admin;
-mod args;
 mod bench;
 mod command;
-mod console;
-mod dev;
+mod context;
 mod examples;
-mod exit;
-mod founding;
 mod health;
-mod join;
-mod machines;
-mod output;
-mod parts;
-mod password;
-mod pods;
-mod ports;
-mod progress;
-mod roles;
-mod sizes;
+mod provision;
+mod server;
 mod traced;
+mod ui;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -30,9 +18,9 @@ use clap::{CommandFactory, FromArgMatches};
 use mimalloc::MiMalloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::args::Cli;
 use crate::command::Command;
 use crate::examples::with_examples;
+use crate::ui::args::Cli;
 
 // glibc's allocator gives large buffers back to the system and takes them again all the time.
 #[global_allocator]
@@ -48,7 +36,7 @@ const BLOCKING_THREADS_MAX: usize = 32;
 fn main() -> ExitCode {
     allow_all_files();
     if std::env::args_os().any(|argument| argument == "--json") {
-        output::for_programs();
+        crate::ui::output::for_programs();
     }
     let matches = with_examples(Cli::command())
         .try_get_matches_from(as_typed(std::env::args_os()))
@@ -56,10 +44,10 @@ fn main() -> ExitCode {
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| refuse(&error));
     if !cli.global.json {
-        coffer_client::when_waiting(output::remark);
+        coffer_client::when_waiting(crate::ui::output::remark);
     }
     if let Err(error) = processor_is_good_enough() {
-        return exit::fail(&error);
+        return crate::ui::exit::fail(&error);
     }
     if matches!(cli.command, Command::Metadata(_)) {
         without_huge_pages();
@@ -79,7 +67,7 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => exit::fail(&error),
+        Err(error) => crate::ui::exit::fail(&error),
     }
 }
 
@@ -99,9 +87,9 @@ fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 /// Ends with what is wrong with the command line, or with the help that was asked for.
 fn refuse(error: &clap::Error) -> ! {
-    if error.use_stderr() && output::is_for_programs() {
+    if error.use_stderr() && crate::ui::output::is_for_programs() {
         let text = error.render().to_string();
-        output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
+        crate::ui::output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
         std::process::exit(i32::from(USAGE));
     }
     error.exit()

@@ -5,10 +5,10 @@ use anyhow::Result;
 use coffer_service::observe::telemetry::{self, LogFormat, Otlp};
 use coffer_service::observe::trace::CommandSpan;
 
-use crate::args::Cli;
 use crate::command::Command;
-use crate::output;
-use crate::roles::collector;
+use crate::server::roles::collector;
+use crate::ui::args::Cli;
+use crate::ui::output;
 
 /// The variable by which a program that starts others says what they belong to.
 const PARENT: &str = "TRACEPARENT";

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use anyhow::{Context, Result, ensure};
 use rustix::param::clock_ticks_per_second;
 
-use crate::dev::Temporary;
+use crate::server::dev::Temporary;
 
 /// Whose CPU time is counted.
 pub(super) struct Processes(Vec<(&'static str, u32)>);

@@ -15,8 +15,8 @@ use tokio::time::{sleep, timeout};
 use crate::bench::processes::until_ready;
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::output;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// How long things are left alone between two events, so that each is seen by itself.
 const REST: Duration = Duration::from_secs(5);

@@ -14,9 +14,9 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::founding::authority_file;
-use crate::output;
+use crate::provision::bootstrap::authority_file;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 const CONTENT: &[u8] = b"written before the membership changes";
 /// Machines per group. An odd number, so that the median is a measured value.

@@ -15,9 +15,9 @@ use tokio::task::JoinSet;
 use crate::bench::processes::{Audited, audited, disk_bytes};
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::founding::Role;
-use crate::output;
+use crate::provision::bootstrap::Role;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// Those who save, or make files, at a time.
 const AT_ONCE: u64 = 64;

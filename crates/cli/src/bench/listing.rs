@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 
 use crate::bench::processes::resident;
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::output;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// Entries that are made at a time; the engine gathers them into bundles.
 const MAKING: u64 = 512;

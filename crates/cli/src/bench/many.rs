@@ -21,9 +21,9 @@ use crate::bench::processes::{
 };
 use crate::bench::table::quantile;
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::founding::Role;
-use crate::output;
+use crate::provision::bootstrap::Role;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// How often it is looked how far things have come.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

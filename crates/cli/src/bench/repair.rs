@@ -19,8 +19,8 @@ use super::many::set_policy;
 use super::noise::{self, Noise};
 use super::table::quantile;
 use super::{MIB, SMALL_BYTES, User, path};
-use crate::dev::Temporary;
-use crate::output;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// The node that is lost.
 const LOST: &str = "storage-3";
@@ -154,7 +154,7 @@ async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Dur
     };
     let full = node(session, &id_of(cluster)?).await?.map_or(0, |node| node.used_bytes);
     cluster.end(LOST, Signal::KILL).await?;
-    std::fs::remove_dir_all(crate::founding::data_dir(cluster.dir(), LOST))?;
+    std::fs::remove_dir_all(crate::provision::bootstrap::data_dir(cluster.dir(), LOST))?;
     cluster.start_again(LOST)?;
     let new = id_of(cluster)?;
     let began = Instant::now();

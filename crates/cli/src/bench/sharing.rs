@@ -12,8 +12,8 @@ use serde_json::{Value, json};
 
 use crate::bench::history::fill;
 use crate::bench::{User, path};
-use crate::dev::Temporary;
-use crate::output;
+use crate::server::dev::Temporary;
+use crate::ui::output;
 
 /// `coffer bench sharing`
 #[derive(Clone, Copy, Debug, clap::Args)]

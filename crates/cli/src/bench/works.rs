@@ -15,7 +15,7 @@ use super::cpu::{self, Processes};
 use super::noise::Noise;
 use super::table::{CpuUnit, Table};
 use super::{BenchArgs, MIB, SMALL_BYTES, User, path};
-use crate::output;
+use crate::ui::output;
 
 /// A stream of a file's content, for several at once.
 const STREAMS: [u32; 2] = [4, 16];

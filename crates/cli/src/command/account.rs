@@ -1,23 +1,12 @@
-//! What the commands about an account share: names, invites, and how a recovery code is shown.
+//! Commands for accounts and sessions.
 
-use coffer_client::{ClientError, Registered};
-use coffer_model::name::{NameError, UserName};
-use serde_json::json;
-
-use crate::console::Console;
-
-pub(super) fn user_name(text: &str) -> Result<UserName, ClientError> {
-    text.parse().map_err(|why: NameError| ClientError::InvalidName { name: text.to_owned(), why })
-}
-
-/// Shows a new recovery code, which is never shown again.
-pub(super) fn show_code(console: &Console, name: &UserName, done: &str, registered: &Registered) {
-    let code = registered.recovery_code.to_text();
-    console.show(
-        &json!({ "user": name.as_str(), "recovery_code": code.as_str() }),
-        &format!(
-            "user {name} {done}\n\nrecovery code (write it down, it is shown only now):\n  {}\n",
-            code.as_str()
-        ),
-    );
-}
+pub(crate) mod fingerprint;
+pub(crate) mod login;
+pub(crate) mod logout;
+pub(crate) mod options;
+pub(crate) mod passwd;
+pub(crate) mod quota;
+pub(crate) mod recover;
+pub(crate) mod register;
+pub(crate) mod sessions;
+pub(crate) mod whoami;

@@ -4,7 +4,7 @@ use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 
 use super::processes::span_text;
 use super::{Finding, Level, Process, Role, listed, percent};
-use crate::output::size_text;
+use crate::ui::output::size_text;
 
 /// Less free room than this part of a volume, in percent, is warned of.
 const LOW_PERCENT: u64 = 15;

@@ -1,0 +1,37 @@
+//! `coffer login`
+
+use anyhow::Result;
+use serde_json::json;
+
+use crate::command::account::options::user_name;
+use crate::command::peers::discover::ClusterArgs;
+use crate::context::Console;
+use crate::ui::args::PasswordArgs;
+use crate::ui::{output, password};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Login {
+    /// The user
+    name: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    password: PasswordArgs,
+}
+
+impl Login {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let name = user_name(&self.name)?;
+        console.file()?.prepare()?;
+        let engine = self.cluster.engine(console, &name).await?;
+        let password = password::read_of(&self.password, &engine, &name).await?;
+        let state = engine.login(&name, &password).await?;
+        console.file()?.save(&state)?;
+        let until = output::log_time_text(state.expires().unix_ms());
+        console.told(
+            &json!({ "user": name.as_str(), "expires_ms": state.expires().unix_ms() }),
+            &format!("logged in as {name} until {until}"),
+        );
+        Ok(())
+    }
+}

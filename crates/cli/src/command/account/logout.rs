@@ -1,0 +1,19 @@
+//! `coffer logout`
+
+use anyhow::{Context, Result};
+use coffer_client::Session;
+use coffer_client::transport::pinning::StateDir;
+use serde_json::json;
+
+use crate::context::Console;
+
+pub(super) async fn run(console: &Console) -> Result<()> {
+    let file = console.file()?;
+    let session = Session::resume(file.load()?, &StateDir::standard()?)?;
+    // The keys are wiped here whether or not the cluster can be told.
+    let closed = session.close().await;
+    file.wipe()?;
+    closed.context("the keys were wiped, but the cluster could not be told")?;
+    console.told(&json!({ "logged_out": true }), "logged out");
+    Ok(())
+}

@@ -1,0 +1,97 @@
+//! `coffer passwd`
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+use coffer_client::transport::pinning::StateDir;
+use coffer_client::{Engine, OpenSessions};
+use serde_json::json;
+
+use crate::command::account::options::{show_code, user_name};
+use crate::context::Console;
+use crate::ui::args::PasswordArgs;
+use crate::ui::{output, password};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Passwd {
+    /// The user; default: who is logged in
+    name: Option<String>,
+    #[command(flatten)]
+    password: PasswordArgs,
+    /// Read the new password from the first line of a file. Else a prompt
+    #[arg(long, value_name = "FILE")]
+    new_password_file: Option<PathBuf>,
+    /// Keep the password, and get another recovery code instead: the old one was lost, or somebody has seen it
+    #[arg(long, conflicts_with_all = ["new_password_file", "new_keys", "keep_sessions"])]
+    new_code: bool,
+    /// Leave the other sessions open
+    #[arg(long, conflicts_with = "new_keys")]
+    keep_sessions: bool,
+    /// Make new keys as well, and another recovery code: after a laptop was stolen, or whatever else has held your keys
+    ///
+    /// What you share stays shared, and others see that the new keys are yours.
+    #[arg(long)]
+    new_keys: bool,
+}
+
+pub(super) const fn open_sessions(keep: bool) -> OpenSessions {
+    if keep { OpenSessions::Keep } else { OpenSessions::End }
+}
+
+impl Passwd {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let session = console.file()?.load();
+        let (name, engine, session) = if let Some(name) = &self.name {
+            (user_name(name)?, console.engine().await?, session.ok())
+        } else {
+            let state = session?;
+            let engine = Engine::of_session(&state, StateDir::standard()?)?;
+            (state.name().clone(), engine, Some(state))
+        };
+        let old = password::read_of(&self.password, &engine, &name).await?;
+        if self.new_code {
+            let changed = engine.change_recovery_code(&name, &old).await?;
+            show_code(
+                console,
+                &name,
+                "has another recovery code, and the old one is good no more",
+                &changed,
+            );
+            return Ok(());
+        }
+        let new = password::read_new(self.new_password_file.as_deref())?;
+        if self.new_keys {
+            let renewed = engine.renew_user(&name, &old, &new).await?;
+            // Before anything else can fail: it is the only copy.
+            let done = "has a new password and new keys, and the old code is good no more";
+            show_code(console, &name, done, &renewed);
+        } else {
+            engine.change_password(&name, &old, &new, open_sessions(self.keep_sessions)).await?;
+            let done = format!("{name} has a new password");
+            console.told(&json!({ "user": name.as_str() }), &done);
+        }
+        // Who is logged in here stays so.
+        let is_own = session.is_some_and(|state| {
+            *state.name() == name && state.cluster() == engine.pinned().cluster
+        });
+        if self.keep_sessions || !is_own && !self.new_keys {
+            return Ok(());
+        }
+        let state = engine.login(&name, &new).await?;
+        if is_own {
+            console.file()?.save(&state)?;
+        }
+        if self.new_keys {
+            let session = engine.session(state)?;
+            if session.renew_shares().await? > 0 {
+                output::remark(
+                    "some shared directories keep their keys until somebody writes there",
+                );
+            }
+            if !is_own {
+                session.close().await?;
+            }
+        }
+        Ok(())
+    }
+}

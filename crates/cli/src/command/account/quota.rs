@@ -1,0 +1,79 @@
+//! `coffer quota`, and what a command says that the quota has stopped.
+
+use anyhow::Result;
+use coffer_client::{ClientError, HomeUsage, Session};
+use serde_json::json;
+
+use crate::context::Console;
+use crate::ui::output::{bytes_text, time_text};
+use crate::ui::path::user;
+
+pub(super) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
+    let group = group.map(user).transpose()?;
+    console
+        .in_session(async |session| {
+            let name = group.as_ref().unwrap_or(session.name());
+            let usage = session.usage_of(name).await?;
+            let retention_ms = session.status().await?.retention_ms;
+            let value = json!({
+                "user": name.as_str(), "home": usage.home.to_string(),
+                "used_bytes": usage.used_bytes, "quota_bytes": usage.quota_bytes,
+                "used_inodes": usage.used_inodes, "used_rows": usage.used_rows,
+                "retention_ms": retention_ms,
+            });
+            console.show(&value, &quota_table(name.as_str(), &usage, retention_ms));
+            Ok(())
+        })
+        .await
+}
+
+/// Where a quota is used up, says how much it is, as far as the cluster can be asked.
+pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
+    let Err(error) = done else { return Ok(()) };
+    let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
+        return Err(error);
+    };
+    let text = match (session.usage_of(owner).await, session.status().await) {
+        (Ok(usage), Ok(status)) if owner == session.name() => {
+            figures_text("your files", &usage, status.retention_ms)
+        }
+        (Ok(usage), Ok(status)) => {
+            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
+        }
+        _ => format!("files in /{owner} count towards the quota of {owner}"),
+    };
+    Err(error.context(text))
+}
+
+/// How much is used and allowed, one line for each kind.
+fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+    let row = |what: &str, used: &str, allowed: &str| format!("{what:<8} {used:<32} {allowed}");
+    let allowed = usage.quota_bytes.map_or_else(
+        || "no limit".to_owned(),
+        |quota| match usage.used_bytes.saturating_mul(100).checked_div(quota) {
+            Some(percent) => format!("{}, {percent} % used", bytes_text(quota)),
+            None => bytes_text(quota),
+        },
+    );
+    [
+        row(name, "used", "allowed"),
+        row("bytes", &bytes_text(usage.used_bytes), &allowed),
+        row("entries", &usage.used_inodes.to_string(), "no limit"),
+        row("rows", &usage.used_rows.to_string(), "no limit"),
+        format!(
+            "what was deleted counts until it is purged, {} after it was deleted",
+            time_text(retention_ms)
+        ),
+    ]
+    .join("\n")
+}
+
+fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+    let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
+    format!(
+        "{files} use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
+         purged, {} later",
+        bytes_text(usage.used_bytes),
+        time_text(retention_ms)
+    )
+}

@@ -1,0 +1,43 @@
+//! `coffer recover`
+
+use std::path::PathBuf;
+
+use anyhow::Result;
+
+use super::passwd::open_sessions;
+use crate::command::account::options::{show_code, user_name};
+use crate::context::Console;
+use crate::ui::password;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Recover {
+    /// The user
+    name: String,
+    /// Read the recovery code from the first line of a file. Else a prompt
+    #[arg(long, value_name = "FILE")]
+    code_file: Option<PathBuf>,
+    /// Read the new password from the first line of a file. Else a prompt
+    #[arg(long, value_name = "FILE")]
+    new_password_file: Option<PathBuf>,
+    /// Leave the sessions open that there are
+    #[arg(long)]
+    keep_sessions: bool,
+}
+
+impl Recover {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let name = user_name(&self.name)?;
+        console.file()?.prepare()?;
+        let engine = console.engine().await?;
+        let code = password::read_code(self.code_file.as_deref())?;
+        coffer_client::check_recovery_code(&code)?;
+        let new = password::read_new(self.new_password_file.as_deref())?;
+        let recovered =
+            engine.recover(&name, &code, &new, open_sessions(self.keep_sessions)).await?;
+        let done = "has a new password, and the old code is good no more";
+        show_code(console, &name, done, &recovered);
+        let state = engine.login(&name, &new).await?;
+        console.file()?.save(&state)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,104 @@
+//! `coffer session`
+
+use anyhow::Result;
+use clap::Subcommand;
+use coffer_client::{ClientError, Session, SessionInfo};
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::ui::output;
+
+/// Digits of an id that people are shown, and have to type.
+const SHOWN: usize = 8;
+
+/// `coffer session`
+#[derive(Debug, Subcommand)]
+pub(crate) enum SessionCommand {
+    /// List your open sessions on all machines
+    List,
+    /// End sessions: what they were opened for has to log in again
+    End {
+        /// Ids that `coffer session list` shows
+        #[arg(required_unless_present = "others", value_name = "ID")]
+        ids: Vec<String>,
+        /// All but this one
+        #[arg(long, conflicts_with = "ids")]
+        others: bool,
+    },
+}
+
+impl SessionCommand {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console.in_session(async |session| self.act(console, session).await).await
+    }
+
+    async fn act(&self, console: &Console, session: &Session) -> Result<()> {
+        let open = session.open_sessions().await?;
+        match self {
+            Self::List if console.global.json => output::json(&open.iter().map(value).collect()),
+            Self::List => open.iter().for_each(|one| output::line(&line(one))),
+            Self::End { ids, others } => {
+                let ended = match others {
+                    true => open.iter().filter(|one| !one.is_this).collect(),
+                    false => {
+                        ids.iter().map(|id| named(&open, id)).collect::<Result<Vec<_>, _>>()?
+                    }
+                };
+                for one in &ended {
+                    session.end_session(one).await?;
+                }
+                let ids: Vec<String> = ended.iter().map(|one| id_of(one)).collect();
+                console.told(&json!({ "ended": ids }), &format!("{} sessions ended", ids.len()));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The session that somebody means by the beginning of its id.
+fn named<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
+    let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
+    match (found.next(), found.next()) {
+        (Some(one), None) => Ok(one),
+        (None, _) => Err(ClientError::NotFound { what: format!("an open session {id}") }),
+        (Some(_), Some(_)) => {
+            let what = format!("{id} is the beginning of several sessions; type more of it");
+            Err(ClientError::Invalid { what })
+        }
+    }
+}
+
+fn id_of(session: &SessionInfo) -> String {
+    session.id.as_hash().to_string()
+}
+
+fn value(session: &SessionInfo) -> Value {
+    json!({
+        "id": id_of(session),
+        "began_ms": session.began_ms,
+        "expires_ms": session.expires_ms,
+        "this": session.is_this,
+        "from": session.from,
+        "program": session.program,
+    })
+}
+
+fn line(session: &SessionInfo) -> String {
+    let id = id_of(session);
+    let (began, until) = (session.began_ms, session.expires_ms);
+    let mut text = format!(
+        "{}  since {}, until {}",
+        &id[..SHOWN.min(id.len())],
+        output::log_time_text(began),
+        output::log_time_text(until)
+    );
+    for (word, known) in [("from", &session.from), ("by", &session.program)] {
+        if let Some(known) = known {
+            text.push_str(&format!("  {word} {known}"));
+        }
+    }
+    if session.is_this {
+        text.push_str("  (this one)");
+    }
+    text
+}

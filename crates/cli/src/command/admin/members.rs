@@ -1,0 +1,152 @@
+//! `coffer member`: metadata members come and go.
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use coffer_model::descriptor::Member;
+use coffer_model::id::MemberId;
+use coffer_service::config::host_port;
+
+use crate::command::admin::{AdminArgs, Operator, public_key_of};
+use crate::context::Console;
+use crate::provision::bootstrap::Role;
+use crate::ui::args::Global;
+
+/// `coffer member`
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// All metadata members and how they are
+    List,
+    /// Take a metadata member into the cluster
+    Add {
+        #[command(flatten)]
+        admin: AdminArgs,
+        #[command(flatten)]
+        new: NewMember,
+    },
+    /// Put a new member in the place of one whose volume is lost
+    Replace {
+        /// The id of the lost one or the beginning of it; with --dir also its name in a `coffer dev` cluster, or
+        /// its machine's
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+        #[command(flatten)]
+        new: NewMember,
+    },
+    /// Say where a metadata member is that has moved
+    ///
+    /// Its own configuration says where it listens. If too many have moved for the others to lead, `moved` in the
+    /// configurations of all servers brings them together first: see docs/machines.md.
+    Set {
+        /// Its id or the beginning of it; with --dir also its machine's name
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// Where the others reach it, host:port
+        #[arg(long, value_parser = address)]
+        address: String,
+    },
+    /// Take a metadata member out of the cluster
+    Remove {
+        /// Its id or the beginning of it; with --dir also its name in a `coffer dev` cluster, or its machine's
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+/// A member whose volume is prepared; in a `coffer dev` cluster it is made.
+#[derive(Debug, Args)]
+pub(crate) struct NewMember {
+    /// The new one's machine, of which `coffer found --add … --member` made the folder; --dir has to name the
+    /// cluster's folder
+    machine: Option<String>,
+    /// Its id, 16 hexadecimal digits
+    #[arg(
+        long,
+        value_name = "ID",
+        requires_all = ["public_key", "address"],
+        conflicts_with = "machine"
+    )]
+    id: Option<MemberId>,
+    /// Its public key, 64 hexadecimal digits
+    #[arg(long, value_name = "KEY", requires = "id")]
+    public_key: Option<String>,
+    /// Where the others reach it, host:port
+    #[arg(long, value_name = "HOST:PORT", requires = "id", value_parser = address)]
+    address: Option<String>,
+}
+
+/// A descriptor with another text in this place would cut the member off.
+fn address(text: &str) -> Result<String, String> {
+    host_port(text).ok_or_else(|| "expected host:port, such as one.example.org:7421".to_owned())
+}
+
+/// `coffer member set`
+async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -> Result<()> {
+    let mut operator = Operator::new(global, admin).await?;
+    ensure!(
+        operator.dir.is_none(),
+        "members of a `coffer dev` cluster keep the addresses that it gave them"
+    );
+    let id = operator.member(member)?;
+    let told = format!("member {id} is at {address}");
+    operator
+        .change(|next| {
+            if let Some(member) = next.members.iter_mut().find(|member| member.id == id) {
+                member.address = address;
+            }
+        })
+        .await?;
+    operator.told(&told);
+    Ok(())
+}
+
+/// `coffer member`
+pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()> {
+    let (admin, lost, new) = match command {
+        MemberCommand::List => return Console { global }.member_list().await,
+        MemberCommand::Set { member, admin, address } => {
+            return set(&global, admin, &member, address).await;
+        }
+        MemberCommand::Add { admin, new } => (admin, None, Some(new)),
+        MemberCommand::Replace { member, admin, new } => (admin, Some(member), Some(new)),
+        MemberCommand::Remove { member, admin } => (admin, Some(member), None),
+    };
+    let mut operator = Operator::new(&global, admin).await?;
+    let lost = lost.map(|member| operator.member(&member)).transpose()?;
+    let new = match new {
+        None => None,
+        Some(NewMember { machine: Some(machine), .. }) => {
+            let made = operator.added(&machine)?.member.with_context(|| {
+                format!("{machine} has no member: `coffer found --add` makes one with --member")
+            })?;
+            let key = public_key_of(&made.public_key)?;
+            Some(Member { id: made.id.parse()?, key, address: made.address })
+        }
+        Some(NewMember { id: Some(id), public_key: Some(key), address: Some(address), .. }) => {
+            Some(Member { id, key: public_key_of(&key)?, address })
+        }
+        Some(_) => {
+            let made = operator.make(Role::Metadata)?;
+            let address = made.process.address.to_string();
+            Some(Member { id: made.process.id.parse()?, key: made.key, address })
+        }
+    };
+    let id = new.as_ref().map(|member| member.id);
+    operator
+        .change(|next| {
+            next.members.retain(|member| Some(member.id) != lost);
+            next.members.extend(new);
+        })
+        .await?;
+    if let Some(lost) = lost {
+        operator.told(&format!("member {lost} does not belong to the cluster any more"));
+    }
+    if let Some(id) = id {
+        operator.told(&format!(
+            "member {id} belongs to the cluster; it votes once it has caught up, see `coffer status`"
+        ));
+    }
+    Ok(())
+}

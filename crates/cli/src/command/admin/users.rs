@@ -1,0 +1,58 @@
+//! `coffer users`
+
+use anyhow::Result;
+use coffer_proto::v1::RegisteredUser;
+use serde_json::{Value, json};
+
+use crate::command::admin::{KeyArgs, Operator};
+use crate::context::Console;
+use crate::ui::output::{self, size_text};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Users {
+    #[command(flatten)]
+    key: KeyArgs,
+}
+
+impl Users {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let operator = Operator::with_key(&console.global, self.key).await?;
+        let (mut all, mut after) = (Vec::new(), String::new());
+        loop {
+            let page = operator.users(&after).await?;
+            let Some(last) = page.last() else { break };
+            after.clone_from(&last.name);
+            if console.global.json {
+                all.extend(page.iter().map(value));
+            } else {
+                page.iter().for_each(|user| output::line(&line(user)));
+            }
+        }
+        if console.global.json {
+            output::json(&all.into());
+        }
+        Ok(())
+    }
+}
+
+fn value(user: &RegisteredUser) -> Value {
+    json!({
+        "name": user.name,
+        "group": user.is_group,
+        "suspended": user.is_suspended,
+        "used_bytes": user.used_bytes,
+        "quota_bytes": user.quota_bytes,
+        "files": user.used_inodes,
+    })
+}
+
+fn line(user: &RegisteredUser) -> String {
+    let quota = user.quota_bytes.map_or_else(|| "no limit".to_owned(), size_text);
+    let mut text = format!("{:<32} {:>10} of {quota:<10}", user.name, size_text(user.used_bytes));
+    for (is_so, word) in [(user.is_group, "group"), (user.is_suspended, "suspended")] {
+        if is_so {
+            text.push_str(&format!("  {word}"));
+        }
+    }
+    text
+}

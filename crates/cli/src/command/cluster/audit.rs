@@ -1,0 +1,604 @@
+//! `coffer audit`
+
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use anyhow::Result;
+use clap::Subcommand;
+use coffer_client::transport::pinning::StateDir;
+use coffer_client::{AuditEvent, AuditEvents, ClientError, LogCheck, LogReport, Session};
+use coffer_model::audit::EventQuery;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::RemotePath;
+use coffer_model::op::Op;
+use coffer_model::text::one_line;
+use coffer_proto::v1::GetStatusResponse;
+use coffer_service::observe::metrics::snake_case;
+use jiff::Zoned;
+use serde_json::{Value, json};
+
+use crate::command::admin::Operator;
+use crate::context::Console;
+use crate::ui::moment::since;
+use crate::ui::output::{self, how_name, log_time_text};
+use crate::ui::path::{path, user};
+
+/// Steps of other acts, and what every command looks up; they are shown where they are asked for.
+const STEPS: [&str; 12] = [
+    "finish_login",
+    "get_keyring",
+    "issue_write_ticket",
+    "list",
+    "list_events",
+    "list_versions",
+    "require",
+    "seal",
+    "seal_session",
+    "stage",
+    "start_login",
+    "start_registration",
+];
+/// A line of the log and a signed change are of the same act if they are no further apart than this.
+const SAME_ACT_MS: u64 = 10_000;
+/// Lines whose paths are looked up together.
+const AT_ONCE: usize = 1000;
+/// Actions that are neither an op's nor a method's.
+const OTHERS: [&str; 6] = ["read", "list", "login_unfinished", "lose_chunk", "lost", "other"];
+/// How many hexadecimal digits the id of a trace has.
+const TRACE_DIGITS: usize = 32;
+
+/// Below this part of free disk members write no reads down.
+const READS_FREE_PART: u64 = 10;
+
+/// What is said where no line is shown.
+const NOTHING: &str = "the audit log has no such lines";
+
+/// `coffer audit`
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuditCommand {
+    /// Who did what, from where, and what was refused
+    ///
+    /// Without a path: what you did, each use of your name, and what others did in your home, since yesterday. With a path: all
+    /// that it has held, who changed and deleted it, by their signatures, and who read it. An administrator sees everybody's lines
+    /// with --admin; those whom it is about see that.
+    Log(Log),
+}
+
+impl AuditCommand {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let Self::Log(log) = self;
+        log.run(console).await
+    }
+}
+
+/// `coffer audit log`
+#[derive(Debug, clap::Args)]
+pub(crate) struct Log {
+    /// Remote path: only what is about it, or directly in it
+    path: Option<String>,
+    /// Only what this user did, and what is about the name
+    #[arg(long, value_name = "NAME")]
+    user: Option<String>,
+    /// Only from then on, such as `3h`, `yesterday` or `2026-12-01 14:00`; left out: since yesterday, or with a path all there is
+    #[arg(long, value_name = "TIME")]
+    since: Option<String>,
+    /// Only until then
+    #[arg(long, value_name = "TIME")]
+    until: Option<String>,
+    /// Only what was refused
+    #[arg(long)]
+    denied: bool,
+    /// Only this action, such as `remove`; may be given again
+    #[arg(long, value_name = "ACTION")]
+    action: Vec<String>,
+    /// Only what belongs to this trace: all that one command did, in whatever processes
+    #[arg(long, value_name = "ID")]
+    trace: Option<String>,
+    /// Also each look at a directory, and each step of a login
+    #[arg(long)]
+    all: bool,
+    /// Check instead whether lines were changed or taken out; this needs --admin
+    #[arg(long, requires = "admin", conflicts_with_all = ["path", "user", "until", "denied", "action", "trace", "all"])]
+    verify: bool,
+    /// See everybody's lines, by the administrator's key in this folder
+    #[arg(long, value_name = "FOLDER")]
+    admin: Option<PathBuf>,
+}
+
+/// A row that is shown.
+struct Row {
+    time_ms: u64,
+    who: Option<String>,
+    action: String,
+    /// Why it was refused.
+    refused: Option<String>,
+    about: Vec<String>,
+    /// Who can open it from then on.
+    people: Vec<String>,
+    from: Option<String>,
+    program: Option<String>,
+    /// Whoever did it has signed it.
+    is_signed: bool,
+    count: u64,
+    fields: Option<Value>,
+}
+
+impl Log {
+    async fn run(self, console: &Console) -> Result<()> {
+        let query = self.query()?;
+        let operator = match &self.admin {
+            Some(admin) => {
+                let state = StateDir::standard()?;
+                Some(Operator::with_admin(&console.global, admin.clone(), state).await?)
+            }
+            None => None,
+        };
+        let Some(of) = &self.path else {
+            return match operator {
+                Some(operator) if self.verify => verify(console, &operator, query).await,
+                Some(operator) => {
+                    let events = operator.audit_events(query).await?;
+                    self.show(console, events, None).await
+                }
+                None => {
+                    let log = async |session: &Session| {
+                        let events = session.audit_events(query.clone()).await?;
+                        self.show(console, events, Some(session)).await
+                    };
+                    console.in_session(log).await
+                }
+            };
+        };
+        let of = path(of)?;
+        let log = async |session: &Session| {
+            let inodes = self.inodes(session, &of).await?;
+            let query = EventQuery { inodes: inodes.clone(), ..query.clone() };
+            let events = match &operator {
+                Some(operator) => operator.audit_events(query).await?,
+                None => session.audit_events(query).await?,
+            };
+            self.show_path(console, events, session, (&of, &inodes)).await
+        };
+        console.in_session(log).await
+    }
+
+    fn query(&self) -> Result<EventQuery, ClientError> {
+        let now = Zoned::now();
+        let time =
+            |text: &Option<String>| text.as_deref().map(|text| since(text, &now)).transpose();
+        let is_bounded = self.path.is_some() || self.trace.is_some();
+        let since_ms = match time(&self.since)? {
+            Some(since_ms) => since_ms,
+            None if is_bounded => 0,
+            None => since("yesterday", &now)?,
+        };
+        let until_ms = time(&self.until)?;
+        if until_ms.is_some_and(|until_ms| until_ms <= since_ms) {
+            let what = "--until is not after --since: nothing can be between them".to_owned();
+            return Err(ClientError::Invalid { what });
+        }
+        let name = self.user.as_deref().map(user).transpose()?;
+        Ok(EventQuery {
+            since_ms,
+            until_ms: until_ms.unwrap_or(0),
+            user: name.map_or_else(String::new, |name| name.to_string()),
+            trace_id: self.trace.as_deref().map(trace).transpose()?.unwrap_or_default(),
+            actions: self.action.iter().map(|text| action(text)).collect::<Result<_, _>>()?,
+            refused: self.denied,
+            ..EventQuery::default()
+        })
+    }
+
+    /// What a path has led to. Of more than the servers take at a time the latest count.
+    async fn inodes(
+        &self,
+        session: &Session,
+        of: &RemotePath,
+    ) -> Result<Vec<InodeId>, ClientError> {
+        let mut inodes = match of.home() {
+            Some(_) if of.names().is_empty() => session.stat(of).await?.inode.into_iter().collect(),
+            _ => session.inodes_of(of).await?,
+        };
+        inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
+        Ok(inodes)
+    }
+
+    fn is_shown(&self, event: &AuditEvent) -> bool {
+        let action = event.text("action").unwrap_or_default();
+        self.all
+            || self.denied
+            || !self.action.is_empty()
+            || !STEPS.contains(&action)
+            || event.text("decision") != Some("allowed")
+            // Whom it is about wants to know that an administrator looked.
+            || action == "list_events" && event.text("principal").is_some_and(is_administrator)
+    }
+
+    /// Prints lines as they come.
+    async fn show(
+        &self,
+        console: &Console,
+        mut events: AuditEvents<'_>,
+        session: Option<&Session>,
+    ) -> Result<()> {
+        let (mut all, mut is_empty) = (Vec::new(), true);
+        loop {
+            let mut some = Vec::new();
+            while some.len() < AT_ONCE
+                && let Some(event) = events.next().await?
+            {
+                if self.is_shown(&event) {
+                    some.push(event);
+                }
+            }
+            if some.is_empty() {
+                break;
+            }
+            is_empty = false;
+            some.sort_by_key(AuditEvent::time_ms);
+            let names = match session {
+                Some(session) => self.paths(console, session, &some).await?,
+                None => BTreeMap::new(),
+            };
+            let rows = some.into_iter().map(|event| row(event, &names));
+            if console.global.json {
+                all.extend(rows.map(|row| row_json(&row)));
+            } else {
+                rows.for_each(|row| output::line(&row_line(&row)));
+            }
+        }
+        tell_silent(&events);
+        if console.global.json {
+            output::json(&all.into());
+        } else if is_empty {
+            output::remark(NOTHING);
+        }
+        Ok(())
+    }
+
+    /// Looks up the paths that events refer to: the first of each event, or all of them for JSON.
+    async fn paths(
+        &self,
+        console: &Console,
+        session: &Session,
+        events: &[AuditEvent],
+    ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
+        let shown = if console.global.json { usize::MAX } else { 1 };
+        let home = session.home().to_string();
+        // Looking up the target of a denied request would be denied, and logged, again.
+        let readable = events.iter().filter(|event| {
+            event
+                .text("home")
+                .is_some_and(|it| it == home || event.text("decision") == Some("allowed"))
+        });
+        let asked = readable.flat_map(|event| ids_of(event).take(shown).chain(directory_of(event)));
+        session.paths_of(&asked.collect()).await
+    }
+
+    /// Prints what is signed about a path, with what the log adds to it, and the rest of the log.
+    async fn show_path(
+        &self,
+        console: &Console,
+        mut events: AuditEvents<'_>,
+        session: &Session,
+        (of, inodes): (&RemotePath, &[InodeId]),
+    ) -> Result<()> {
+        let mut rows = if self.denied || self.trace.is_some() {
+            Vec::new()
+        } else {
+            self.signed(session, of).await?
+        };
+        let mut logged = Vec::new();
+        while let Some(event) = events.next().await? {
+            let same = rows.iter_mut().filter(|row| is_same_act(row, &event));
+            match same.min_by_key(|row| row.fields.is_some()) {
+                // A second line of one act, as of a removal that was tried again.
+                Some(row)
+                    if row
+                        .fields
+                        .as_ref()
+                        .is_some_and(|it| it["trace_id"] != event.fields["trace_id"]) =>
+                {
+                    logged.push(event);
+                }
+                Some(row) => {
+                    row.from = event.text("from").map(str::to_owned);
+                    row.program = event.text("user_agent").map(str::to_owned);
+                    row.fields = Some(event.fields);
+                }
+                None if self.is_shown(&event) => logged.push(event),
+                None => {}
+            }
+        }
+        if !console.global.json {
+            // A line shows only its first id, which must be the requested one and not a sibling.
+            for ids in logged.iter_mut().filter_map(|it| it.fields.get_mut("ids")?.as_array_mut()) {
+                ids.sort_by_cached_key(|id| {
+                    !inodes.iter().any(|inode| id.as_str() == Some(&inode.to_string()))
+                });
+            }
+        }
+        let mut names = self.paths(console, session, &logged).await?;
+        names.extend(inodes.iter().map(|inode| (*inode, of.clone())));
+        rows.extend(logged.into_iter().map(|event| row(event, &names)));
+        rows.sort_by_key(|row| row.time_ms);
+        tell_silent(&events);
+        if console.global.json {
+            output::json(&rows.iter().map(row_json).collect());
+            return Ok(());
+        }
+        rows.iter().for_each(|row| output::line(&row_line(row)));
+        if rows.is_empty() {
+            output::remark(NOTHING);
+        }
+        // Where that cannot be told, the lines are still worth something.
+        if session.status().await.is_ok_and(|status| leaves_out_reads(&status)) {
+            output::remark(
+                "who reads something is not written down at present: the disk of a metadata member is nearly full",
+            );
+        }
+        Ok(())
+    }
+
+    /// The changes of a path that those who made them have signed.
+    async fn signed(&self, session: &Session, of: &RemotePath) -> Result<Vec<Row>, ClientError> {
+        let versions = match session.versions(of).await {
+            // A home has no versions, and nobody deletes it.
+            Err(ClientError::IsADirectory { .. }) => Vec::new(),
+            versions => versions?,
+        };
+        let mut changes = Vec::new();
+        for version in &versions {
+            let written = if version.restored.is_some() { "restored" } else { "written" };
+            changes.push((version.committed.unix_ms(), version.author, written));
+            if let Some(gone) = &version.gone {
+                changes.push((gone.at.unix_ms(), gone.by, how_name(gone.how)));
+            }
+        }
+        let people: BTreeSet<PrincipalId> = changes.iter().map(|(_, by, _)| *by).collect();
+        let names = session.names_of(&people).await?;
+        let query = self.query()?;
+        let is_of_time = |time_ms: u64| {
+            time_ms >= query.since_ms && (query.until_ms == 0 || time_ms < query.until_ms)
+        };
+        let row = |(time_ms, by, action): (u64, PrincipalId, &str)| Row {
+            time_ms,
+            who: Some(names.get(&by).map_or_else(|| by.to_string(), ToString::to_string)),
+            action: action.to_owned(),
+            refused: None,
+            about: vec![of.to_string()],
+            people: Vec::new(),
+            from: None,
+            program: None,
+            is_signed: true,
+            count: 1,
+            fields: None,
+        };
+        let is_asked_for = |row: &Row| {
+            let by_name = query.user.is_empty() || row.who.as_deref() == Some(&query.user);
+            by_name && is_of_time(row.time_ms) && self.action.is_empty()
+        };
+        Ok(changes.into_iter().map(row).filter(is_asked_for).collect())
+    }
+}
+
+/// Whether a line tells of a change that is signed: by the same user, at the same time, and of such a kind.
+fn is_same_act(row: &Row, event: &AuditEvent) -> bool {
+    let actions: &[&str] = match row.action.as_str() {
+        "written" | "restored" => &["create", "commit", "undelete", "rename", "move"],
+        _ => &["remove", "rename", "move", "create"],
+    };
+    event.text("decision") == Some("allowed")
+        && event.user == row.who
+        && event.time_ms().abs_diff(row.time_ms) <= SAME_ACT_MS
+        && event.text("action").is_some_and(|action| actions.contains(&action))
+}
+
+/// The id of a trace, as `--verbose` prints it.
+fn trace(text: &str) -> Result<String, ClientError> {
+    let typed = text.trim().to_ascii_lowercase();
+    if typed.len() == TRACE_DIGITS && typed.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return Ok(typed);
+    }
+    let what = format!(
+        "`{text}` is no trace: `coffer --verbose` prints one for each command, {TRACE_DIGITS} digits"
+    );
+    Err(ClientError::Invalid { what })
+}
+
+/// An action of the log, however it is spelled.
+fn action(text: &str) -> Result<String, ClientError> {
+    let typed = text.trim().to_ascii_lowercase().replace('-', "_");
+    let methods = coffer_proto::methods();
+    let mut methods =
+        methods.iter().map(|(path, _)| snake_case(path.rsplit('/').next().unwrap_or(path)));
+    if Op::VERBS.into_iter().chain(OTHERS).any(|known| known == typed)
+        || methods.any(|known| known == typed)
+    {
+        return Ok(typed);
+    }
+    let what = format!(
+        "`{text}` is no action of the audit log. Among them are {}, {}, and `share`; docs/formats/audit.md has all",
+        "`create`, `commit` (a file was written), `rename`, `remove`", "`read`"
+    );
+    Err(ClientError::Invalid { what })
+}
+
+fn directory_of(event: &AuditEvent) -> Option<InodeId> {
+    event.text("in")?.parse().ok()
+}
+
+fn ids_of(event: &AuditEvent) -> impl Iterator<Item = InodeId> {
+    let ids = event.fields["ids"].as_array().map(Vec::as_slice).unwrap_or_default();
+    ids.iter().filter_map(Value::as_str).filter_map(|id| id.parse().ok())
+}
+
+/// Administrators sign with a key, which is twice as long as the id of a user.
+const fn is_administrator(principal: &str) -> bool {
+    principal.len() == 64
+}
+
+/// Whoever has no name.
+fn unnamed(principal: &str) -> String {
+    let start = &principal[..principal.floor_char_boundary(8)];
+    if is_administrator(principal) { format!("admin {start}") } else { principal.to_owned() }
+}
+
+fn row(event: AuditEvent, names: &BTreeMap<InodeId, RemotePath>) -> Row {
+    let ids = event.fields["ids"].as_array().map(Vec::as_slice).unwrap_or_default();
+    let about = ids.iter().filter_map(Value::as_str).map(|id| {
+        let path = id.parse().ok().and_then(|id: InodeId| names.get(&id));
+        // What is gone with its directory has no path of its own any more.
+        let within = || directory_of(&event).and_then(|directory| names.get(&directory));
+        path.map(RemotePath::exact)
+            .or_else(|| within().map(|directory| format!("{id} in {directory}")))
+            .unwrap_or_else(|| id.to_owned())
+    });
+    let mut about: Vec<String> = about.collect();
+    if about.is_empty() {
+        about.extend(event.text("object").map(str::to_owned));
+    }
+    let is_allowed = event.text("decision") == Some("allowed");
+    let unknown = match event.text("action") {
+        Some("login_unfinished") => "a wrong password, or given up",
+        _ => "for no given reason",
+    };
+    let reason = || event.text("reason").or(event.text("code")).unwrap_or(unknown).to_owned();
+    Row {
+        time_ms: event.time_ms(),
+        who: event.user.clone().or_else(|| event.text("principal").map(unnamed)),
+        action: event.text("action").unwrap_or_default().to_owned(),
+        refused: (!is_allowed).then(reason),
+        about,
+        people: event.people.clone(),
+        from: event.text("from").map(str::to_owned),
+        program: event.text("user_agent").map(str::to_owned),
+        is_signed: false,
+        count: event.fields["count"].as_u64().unwrap_or(1),
+        fields: Some(event.fields),
+    }
+}
+
+fn row_json(row: &Row) -> Value {
+    json!({
+        "time_ms": row.time_ms,
+        "user": row.who,
+        "action": row.action,
+        "refused": row.refused,
+        "about": row.about,
+        "people": row.people,
+        "from": row.from,
+        "program": row.program,
+        "signed": row.is_signed,
+        "count": row.count,
+        "event": row.fields,
+    })
+}
+
+fn row_line(row: &Row) -> String {
+    let who = row.who.as_deref().unwrap_or("-");
+    let mut text = format!("{}  {who:<14} {:<14}", log_time_text(row.time_ms), row.action);
+    if let Some(refused) = &row.refused {
+        text.push_str(&format!(" refused ({refused})"));
+    }
+    match row.about.as_slice() {
+        [] => {}
+        [one] => text.push_str(&format!(" {}", one_word(one))),
+        [first, rest @ ..] => {
+            text.push_str(&format!(" {} and {} more", one_word(first), rest.len()));
+        }
+    }
+    if !row.people.is_empty() {
+        text.push_str(&format!(", now for {}", row.people.join(", ")));
+    }
+    if row.count > 1 {
+        text.push_str(&format!(", {} times", row.count));
+    }
+    if let Some(from) = &row.from {
+        text.push_str(&format!("  from {from}"));
+    }
+    if let Some(program) = &row.program {
+        text.push_str(&format!("  {program}"));
+    }
+    text
+}
+
+/// A path that cannot be taken for the columns behind it.
+fn one_word(path: &str) -> Cow<'_, str> {
+    if path.contains("  ") { format!("{path:?}").into() } else { one_line(path) }
+}
+
+/// Whether a member leaves out the series `reads`, as docs/formats/audit.md says.
+fn leaves_out_reads(status: &GetStatusResponse) -> bool {
+    let members = status.members.iter().filter_map(|member| member.process);
+    members.into_iter().any(|process| {
+        process.volume_size_bytes > 0
+            && process.volume_free_bytes < process.volume_size_bytes / READS_FREE_PART
+    })
+}
+
+fn tell_silent(events: &AuditEvents<'_>) {
+    for (member, why) in events.silent() {
+        output::remark(&format!("lines of the metadata member {member} are missing: {why}"));
+    }
+}
+
+/// Looks whether lines were changed or taken out.
+async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -> Result<()> {
+    let (mut report, mut missing) = check(operator, &query).await?;
+    if !report.faults.is_empty() {
+        // What came while the members were asked one after the other looks like a fault, once.
+        let former = report.faults;
+        (report, missing) = check(operator, &query).await?;
+        report.faults.retain(|fault| former.contains(fault));
+    }
+    let value = json!({
+        "lines": report.lines,
+        "seals": report.seals,
+        "lost": report.lost,
+        "faults": report.faults,
+        "missing_members": missing.keys().collect::<Vec<_>>(),
+    });
+    let lost = match report.lost {
+        0 => String::new(),
+        lost => format!("; {lost} were lost on their way, as processes said themselves"),
+    };
+    let lines = format!("{} lines and {} seals were looked at", report.lines, report.seals);
+    console.show(&value, &format!("{lines}{lost}"));
+    for (member, why) in &missing {
+        output::remark(&format!("those of the metadata member {member} are missing: {why}"));
+    }
+    report.faults.iter().for_each(|fault| output::remark(fault));
+    if !report.faults.is_empty() {
+        let what = "the audit log is not what it was when it was written".to_owned();
+        return Err(ClientError::Tampered { what }.into());
+    }
+    if !missing.is_empty() {
+        let detail = "not all members have shown their lines".to_owned();
+        return Err(ClientError::Unavailable { detail }.into());
+    }
+    output::remark("nothing was changed or taken out");
+    Ok(())
+}
+
+/// Looks at all lines once. Gives also the members that did not answer, with why.
+async fn check(
+    operator: &Operator<'_>,
+    query: &EventQuery,
+) -> Result<(LogReport, BTreeMap<String, String>)> {
+    let (mut check, mut missing) = (LogCheck::default(), BTreeMap::new());
+    let members = operator.audit_events(query.clone()).await?.members();
+    for member in &members {
+        for series in LogCheck::series() {
+            let query = EventQuery { member: member.clone(), series, ..query.clone() };
+            let mut events = operator.audit_events(query).await?.as_stored();
+            check.begin();
+            while let Some(event) = events.next().await? {
+                check.add(member, series, &event.line, &event.fields);
+            }
+            missing.extend(events.silent().clone());
+        }
+    }
+    Ok((check.finish(), missing))
+}

@@ -1,0 +1,110 @@
+//! `coffer df`: how much room there is for chunks, and on the volumes of metadata members.
+
+use std::fmt::Display;
+
+use anyhow::Result;
+use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus};
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::health::{self, Room};
+
+pub(super) async fn run(console: &Console) -> Result<()> {
+    let status = console.cluster_status().await?;
+    console.show(&value(&status), &table(&status));
+    Ok(())
+}
+
+fn value(status: &GetStatusResponse) -> Value {
+    let node = |node: &NodeStatus| {
+        let room = health::room_of_node(node);
+        json!({
+            "id": node.id,
+            "capacity_bytes": node.capacity_bytes,
+            "used_bytes": node.used_bytes,
+            "room_bytes": room.map(|room| room.bytes),
+            "free_bytes": room.map(|room| room.free_bytes),
+        })
+    };
+    let member = |member: &MemberStatus| {
+        let volume = volume_of(member);
+        json!({
+            "id": member.id,
+            "volume_size_bytes": volume.map(|volume| volume.bytes),
+            "volume_free_bytes": volume.map(|volume| volume.free_bytes),
+        })
+    };
+    json!({
+        "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
+        "members": status.members.iter().map(member).collect::<Vec<_>>(),
+        "charged_bytes": status.charged_bytes,
+    })
+}
+
+fn table(status: &GetStatusResponse) -> String {
+    let mut lines = vec![line("storage node", "MiB", "used", "free", "%")];
+    lines.extend(status.nodes.iter().map(|node| {
+        // Without a word of its volume, what it holds is all that is known.
+        row(&node.id, health::room_of_node(node), Some(node.used_bytes))
+    }));
+    lines.push(line("metadata member", "MiB", "used", "free", "%"));
+    lines.extend(status.members.iter().map(|member| row(&member.id, volume_of(member), None)));
+    lines.push(format!("{} MiB in all versions of all files", status.charged_bytes >> 20));
+    lines.join("\n")
+}
+
+/// The volume of a member, with all that is on it.
+fn volume_of(member: &MemberStatus) -> Option<Room> {
+    let process = member.process.filter(|process| process.volume_size_bytes > 0)?;
+    Some(Room { bytes: process.volume_size_bytes, free_bytes: process.volume_free_bytes })
+}
+
+fn row(id: &str, room: Option<Room>, used: Option<u64>) -> String {
+    let used = room.map(|room| room.bytes.saturating_sub(room.free_bytes)).or(used);
+    let percent = room.and_then(|room| health::percent(used?, room.bytes));
+    let mib = |bytes: Option<u64>| or_dash(bytes.map(|bytes| bytes >> 20));
+    let percent = or_dash(percent.map(|percent| format!("{percent}%")));
+    line(
+        id,
+        &mib(room.map(|room| room.bytes)),
+        &mib(used),
+        &mib(room.map(|room| room.free_bytes)),
+        &percent,
+    )
+}
+
+fn or_dash(value: Option<impl Display>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+fn line(what: &str, all: &str, used: &str, free: &str, percent: &str) -> String {
+    format!("{what:<32} {all:>12} {used:>12} {free:>12} {percent:>5}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::tests::{process, well};
+
+    /// Goal: the room is what volumes hold, and a disk of a member is shown as well. Method: one node on a volume that
+    /// is smaller than it offers, one that tells nothing.
+    #[test]
+    fn room_is_that_of_the_volumes() {
+        let mut status = well();
+        let node = &mut status.nodes[0];
+        (node.capacity_bytes, node.used_bytes) = (1 << 40, 100 << 20);
+        node.process = Some(process(400 << 20, 300 << 20));
+        (status.nodes[1].capacity_bytes, status.nodes[1].used_bytes) = (1 << 40, 7 << 20);
+        status.members[2].process = Some(process(100 << 20, 25 << 20));
+        let page = table(&status);
+        let row =
+            |at: usize| page.lines().nth(at).unwrap_or("").split_whitespace().collect::<Vec<_>>();
+        assert_eq!(row(1), ["1", "400", "100", "300", "25%"], "{page}");
+        assert_eq!(row(2), ["2", "-", "7", "-", "-"], "{page}");
+        assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{page}");
+        let told = value(&status);
+        assert_eq!(told["nodes"][0]["free_bytes"], 300 << 20);
+        assert_eq!(told["nodes"][0]["capacity_bytes"], 1u64 << 40, "what was there before stays");
+        assert_eq!(told["members"][2]["volume_free_bytes"], 25 << 20);
+    }
+}

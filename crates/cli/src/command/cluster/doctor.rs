@@ -1,0 +1,388 @@
+//! `coffer doctor`: looks at one thing after another, and says of each whether it is well, and if not what
+//! to do. Facts are gathered first ([`gather`]); what they mean is decided by [`checks`], values to values.
+
+use anyhow::Result;
+use coffer_client::way_out;
+use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
+use coffer_service::grpc::probe::ShownError;
+use coffer_service::tls::Validity;
+use serde_json::{Value, json};
+
+use super::status::findings_json;
+use crate::context::Console;
+use crate::health::{self, CLOCKS_DIFFER_MS, Finding, Layout, Level, Process, Role};
+use crate::ui::exit::Unwell;
+use crate::ui::output;
+
+mod gather;
+
+/// What was found out.
+struct Facts {
+    version: &'static str,
+    servers: Vec<Server>,
+    /// What the cluster says of itself, by the first server that could tell.
+    status: Option<Result<GetStatusResponse, String>>,
+    now_ms: u64,
+    session: Login,
+    /// Whether the cluster takes the session, where it was asked.
+    taken: Option<Result<(), String>>,
+    /// Where sessions are kept, and whether that is memory.
+    memory: (String, bool),
+    /// Where the rest is remembered, and its mode, if it is there.
+    state: (String, Option<u32>),
+    /// What is there and cannot be read.
+    unreadable: Option<String>,
+}
+
+/// One gateway. What could not be looked at, because of what was wrong before, is none.
+#[derive(Default)]
+struct Server {
+    /// `host:port`, as it was given.
+    address: String,
+    /// Whether its name leads to an address, and a connection is taken there.
+    resolved: Option<Result<(), String>>,
+    connected: Option<Result<(), String>>,
+    /// The certificate that it shows, if that is good.
+    shown: Option<Result<Validity, ShownError>>,
+    /// Whether the expected cluster answers; its version.
+    answered: Option<Result<String, String>>,
+    /// What the gateway says of itself.
+    process: Option<ProcessStatus>,
+}
+
+/// What the session file is.
+enum Login {
+    /// There is none.
+    No,
+    /// A session of this user, until then.
+    Until(String, u64),
+    /// It is refused.
+    Refused(String),
+}
+
+/// One thing that was looked at.
+struct Check {
+    name: &'static str,
+    outcome: Outcome,
+}
+
+enum Outcome {
+    Well(String),
+    Found(Vec<Finding>),
+    /// It could not be looked at, because of what was wrong before.
+    Skipped,
+}
+
+fn wrong(what: impl Into<String>, fix: impl Into<String>) -> Outcome {
+    Outcome::Found(vec![Finding::problem(what, fix)])
+}
+
+/// Well, if nothing was found.
+fn unless(found: Vec<Finding>, well: impl Into<String>) -> Outcome {
+    if found.is_empty() { Outcome::Well(well.into()) } else { Outcome::Found(found) }
+}
+
+/// What the facts mean, in the order somebody would look.
+fn checks(facts: &Facts) -> Vec<Check> {
+    let mut all = Vec::new();
+    let mut check = |name, outcome| all.push(Check { name, outcome });
+    check("memory file system", memory(facts));
+    check("session", session(facts));
+    check("local state", local_state(facts));
+    check("server address", address(facts));
+    check("connection", each(&facts.servers, connection));
+    check("TLS and cluster", each(&facts.servers, answer));
+    check("versions", each(&facts.servers, |server| version(facts.version, server)));
+    let status = match &facts.status {
+        None => {
+            check("cluster status", Outcome::Skipped);
+            None
+        }
+        Some(Err(why)) => {
+            let fix = "start metadata members until a majority runs, and look into their logs";
+            check("cluster status", wrong(why, fix));
+            None
+        }
+        Some(Ok(status)) => {
+            check("cluster status", Outcome::Well("the leader answers".to_owned()));
+            Some(status)
+        }
+    };
+    type Look = fn(&Facts, &GetStatusResponse) -> Outcome;
+    let looks: [(&str, Look); 9] = [
+        ("clock", clock),
+        ("server clocks", |facts, status| {
+            let found = health::clocks(&processes(facts, status));
+            unless(found, "none is known to be off by more than a minute")
+        }),
+        ("certificates", certificates),
+        ("metadata members", |_, status| {
+            unless(health::members(status), format!("{} of them", status.members.len()))
+        }),
+        ("replication", |_, status| unless(health::lag(status), "all members keep up")),
+        ("storage nodes", |_, status| {
+            let (all, unheard) = (status.nodes.len(), health::unheard(status).len());
+            let well = match unheard {
+                0 => format!("all {all} report"),
+                _ => format!("{} of {all} have reported to the new leader yet", all - unheard),
+            };
+            unless(health::nodes(status), well)
+        }),
+        ("free room", |facts, status| {
+            let volumes = health::volumes(&processes(facts, status), status.retention_ms);
+            let found = [volumes, health::capacities(status)].concat();
+            unless(found, "no volume is known to be nearly full")
+        }),
+        ("copies", |_, status| unless(health::copies(status), "none is missing or damaged")),
+        ("layout", |_, status| layout(status)),
+    ];
+    for (name, look) in looks {
+        check(name, status.map_or(Outcome::Skipped, |status| look(facts, status)));
+    }
+    all
+}
+
+/// What was found at any of the servers; if nothing was, how those do that could be looked at.
+fn each(servers: &[Server], look: impl Fn(&Server) -> Outcome) -> Outcome {
+    let (mut found, mut well) = (Vec::new(), Vec::new());
+    for server in servers {
+        match look(server) {
+            Outcome::Found(findings) => found.extend(findings),
+            Outcome::Well(how) if !well.contains(&how) => well.push(how),
+            Outcome::Well(_) | Outcome::Skipped => {}
+        }
+    }
+    match (found.len(), well.len()) {
+        (0, 0) => Outcome::Skipped,
+        _ => unless(found, well.join(", ")),
+    }
+}
+
+fn memory(facts: &Facts) -> Outcome {
+    let (place, in_memory) = &facts.memory;
+    match in_memory {
+        true => Outcome::Well(place.clone()),
+        false => wrong(
+            format!("{place} is not in memory, so no session can be kept"),
+            "export XDG_RUNTIME_DIR=/run/user/$(id -u), or mount a tmpfs there",
+        ),
+    }
+}
+
+fn session(facts: &Facts) -> Outcome {
+    let now = facts.now_ms;
+    match &facts.session {
+        Login::No => Outcome::Well("nobody is logged in; `coffer login NAME` does it".to_owned()),
+        Login::Until(user, until) if *until > now => {
+            if let Some(Err(why)) = &facts.taken {
+                let fix = format!(
+                    "coffer login {user}; to use another cluster beside this one, also --session NAME"
+                );
+                return wrong(
+                    format!("the cluster does not take the session of {user}: {why}"),
+                    fix,
+                );
+            }
+            Outcome::Well(format!("{user}, until {}", output::log_time_text(*until)))
+        }
+        Login::Until(user, _) => {
+            wrong(format!("the session of {user} is over"), format!("coffer login {user}"))
+        }
+        Login::Refused(why) => wrong(why, "coffer logout, then coffer login NAME"),
+    }
+}
+
+fn local_state(facts: &Facts) -> Outcome {
+    if let Some(path) = &facts.unreadable {
+        let fix = "a command that ran as another user has made it: sudo chown -R \"$USER\" there";
+        return wrong(format!("{path} cannot be read"), fix);
+    }
+    match &facts.state {
+        (path, None) => Outcome::Well(format!("{path} is not there yet")),
+        (path, Some(mode)) if mode & 0o022 == 0 => Outcome::Well(path.clone()),
+        (path, Some(_)) => wrong(format!("others may change {path}"), format!("chmod 0700 {path}")),
+    }
+}
+
+fn address(facts: &Facts) -> Outcome {
+    if facts.servers.is_empty() {
+        return wrong(
+            "nobody said where the cluster is",
+            "export COFFER_SERVER=host:port COFFER_CA=ca.pem, or log in",
+        );
+    }
+    each(&facts.servers, |Server { address, resolved, .. }| match resolved {
+        None => Outcome::Skipped,
+        Some(Ok(())) => Outcome::Well(address.clone()),
+        Some(Err(why)) => wrong(
+            format!("{address} leads to no address: {why}"),
+            "correct --server or $COFFER_SERVER, or look at this machine's name resolution",
+        ),
+    })
+}
+
+fn connection(Server { address, connected, .. }: &Server) -> Outcome {
+    match connected {
+        None => Outcome::Skipped,
+        Some(Ok(())) => Outcome::Well("taken".to_owned()),
+        Some(Err(why)) => wrong(
+            format!("no connection to {address}: {why}"),
+            "start the gateway there (`coffer gateway`), or look at what is in between",
+        ),
+    }
+}
+
+fn answer(Server { address, shown, answered, .. }: &Server) -> Outcome {
+    if let Some(Err(error)) = shown {
+        return wrong(format!("{address} is not trusted: {error}"), way_out(error));
+    }
+    match answered {
+        None => Outcome::Skipped,
+        Some(Ok(_)) => Outcome::Well("the expected cluster answers".to_owned()),
+        Some(Err(why)) => wrong(
+            format!("{address} does not answer as it should: {why}"),
+            "look into the gateway's log; for another cluster give --ca, and --session NAME",
+        ),
+    }
+}
+
+fn version(ours: &str, server: &Server) -> Outcome {
+    match &server.answered {
+        Some(Ok(theirs)) if theirs == ours => Outcome::Well(format!("both {ours}")),
+        // The formats carry versions of their own; another program version is no fault by itself.
+        Some(Ok(theirs)) => Outcome::Well(format!("this program {ours}, the cluster {theirs}")),
+        _ => Outcome::Skipped,
+    }
+}
+
+/// The clock of this machine. Log time, all that some servers tell, stands still while nothing happens, so only a clock
+/// behind it tells something.
+fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
+    let theirs = health::clock(status);
+    let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(theirs)).unwrap_or(i64::MAX);
+    if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
+        return Outcome::Well("that of the cluster".to_owned());
+    }
+    if ahead_ms > 0 && status.clock_ms == 0 {
+        return Outcome::Well(format!(
+            "not behind log time, which is {} old",
+            health::span_text(ahead_ms.unsigned_abs())
+        ));
+    }
+    let what = format!("this machine's clock is {} the cluster's", health::ahead_text(ahead_ms));
+    Outcome::Found(vec![health::clock_finding(what, ahead_ms)])
+}
+
+/// All that has told how it does. Each gateway that was asked is named by its address.
+fn processes(facts: &Facts, status: &GetStatusResponse) -> Vec<Process> {
+    let gateway =
+        |server: &Server| Some(Process::new(Role::Gateway, &server.address, "", server.process?));
+    let others = health::processes(status).into_iter().filter(|it| it.role != Role::Gateway);
+    others.chain(facts.servers.iter().filter_map(gateway)).collect()
+}
+
+/// Of the processes, and what is shown here where a proxy ends TLS in front of a gateway.
+fn certificates(facts: &Facts, status: &GetStatusResponse) -> Outcome {
+    let mut all = processes(facts, status);
+    for Server { address, shown, process, .. } in &facts.servers {
+        let Some(Ok(Validity { start_ms, end_ms })) = shown else { continue };
+        if process.is_some_and(|own| own.certificate_expiry_ms == *end_ms) {
+            continue;
+        }
+        let shown = ProcessStatus {
+            certificate_start_ms: *start_ms,
+            certificate_expiry_ms: *end_ms,
+            ..ProcessStatus::default()
+        };
+        let process = Process::new(Role::Gateway, address, "", shown);
+        all.push(Process { name: format!("what answers at {address}"), ..process });
+    }
+    let found = health::certificates(&all, health::clock(status));
+    unless(found, "none is known to end soon")
+}
+
+fn layout(status: &GetStatusResponse) -> Outcome {
+    let version = status.layout_version;
+    Outcome::Well(match health::layout(status) {
+        Layout::Unknown => format!("version {version}"),
+        Layout::Proven { nodes } => format!("version {version}, proven by all {nodes} nodes"),
+        Layout::Moving { proven, nodes } => {
+            format!("version {version} takes over: proven by {proven} of {nodes} nodes so far")
+        }
+    })
+}
+
+/// How many findings there are of a level.
+fn count(checks: &[Check], level: Level) -> usize {
+    let found = checks.iter().map(|check| match &check.outcome {
+        Outcome::Found(found) => health::count(found, level),
+        Outcome::Well(_) | Outcome::Skipped => 0,
+    });
+    found.sum()
+}
+
+/// The whole page; or only what was found, if it is to be `quiet`.
+fn text(checks: &[Check], quiet: bool) -> String {
+    let mut lines = Vec::new();
+    for Check { name, outcome } in checks {
+        match outcome {
+            Outcome::Found(found) => {
+                for Finding { level, what, fix } in found {
+                    let level = match level {
+                        Level::Problem => "problem",
+                        Level::Warning => "warning",
+                    };
+                    lines.push(format!("{level}  {name}: {what}\n         fix: {fix}"));
+                }
+            }
+            _ if quiet => {}
+            Outcome::Well(how) => lines.push(format!("ok       {name}: {how}")),
+            Outcome::Skipped => lines.push(format!("skipped  {name}")),
+        }
+    }
+    let (problems, warnings) = (count(checks, Level::Problem), count(checks, Level::Warning));
+    match (problems, warnings) {
+        _ if quiet => {}
+        (0, 0) => lines.push("\nnothing is wrong".to_owned()),
+        (0, _) => lines.push(format!("\nnothing is wrong yet; {}", health::counted(0, warnings))),
+        _ => lines.push(format!("\n{}", health::counted(problems, warnings))),
+    }
+    lines.join("\n")
+}
+
+fn json(checks: &[Check]) -> Value {
+    let one = |Check { name, outcome }: &Check| match outcome {
+        Outcome::Well(how) => json!({ "check": name, "state": "ok", "detail": how }),
+        Outcome::Skipped => json!({ "check": name, "state": "skipped" }),
+        Outcome::Found(found) => {
+            let is_wrong = health::count(found, Level::Problem) > 0;
+            json!({
+                "check": name,
+                "state": if is_wrong { "problem" } else { "warning" },
+                "problems": findings_json(found, Level::Problem),
+                "warnings": findings_json(found, Level::Warning),
+            })
+        }
+    };
+    json!({
+        "well": count(checks, Level::Problem) == 0,
+        "warnings": count(checks, Level::Warning),
+        "checks": checks.iter().map(one).collect::<Vec<_>>(),
+    })
+}
+
+impl Console {
+    /// Looks at everything. A problem is an error; with `quiet` a warning is one as well, and nothing else is said.
+    pub(crate) async fn doctor(&self, quiet: bool) -> Result<()> {
+        let checks = checks(&self.gather().await?);
+        let is_warned = count(&checks, Level::Warning) > 0;
+        let is_wrong = count(&checks, Level::Problem) > 0;
+        if !quiet || is_wrong || is_warned {
+            self.show(&json(&checks), &text(&checks, quiet));
+        }
+        if is_wrong || (quiet && is_warned) { Err(Unwell.into()) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,315 @@
+//! The facts that `coffer doctor` goes by: of this machine, of each gateway that was named, and of the cluster.
+
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use anyhow::Result;
+use coffer_client::transport::pinning::StateDir;
+use coffer_client::{
+    ClientError, Engine, GatewayTransport, Pinned, SessionFile, SessionState, Transport,
+};
+use coffer_model::descriptor::SignedDescriptor;
+use coffer_model::encoding::decode;
+use coffer_model::id::ClusterId;
+use coffer_model::text::one_line;
+use coffer_proto::v1::{GetDescriptorRequest, GetStatusResponse};
+use coffer_service::grpc::channel::host_of;
+use coffer_service::grpc::probe::shown_certificate;
+use coffer_service::tls::read_certificates;
+use tokio::net::{TcpStream, lookup_host};
+
+use super::{Facts, Login, Server};
+use crate::context::Console;
+use crate::health;
+
+/// How long name resolution, then a connection, and then its TLS may take.
+const CONNECT_WITHIN: Duration = Duration::from_secs(5);
+/// A leader knows after this time which storage nodes report to it.
+const HEARD_WITHIN: Duration = Duration::from_secs(16);
+/// How often it is asked meanwhile.
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// Files of one folder that are tried.
+const FILES_LOOKED_AT: usize = 1000;
+
+/// Whose certificates are good.
+#[derive(Clone)]
+struct Trust {
+    /// DER.
+    authorities: Vec<Vec<u8>>,
+    /// What a server's certificate must be good for; its own host where this is empty.
+    server_name: String,
+}
+
+/// What the cluster said of itself, and when by this machine's clock.
+type Told = (GetStatusResponse, u64);
+
+impl Console {
+    pub(super) async fn gather(&self) -> Result<Facts> {
+        let file = SessionFile::standard(&self.global.session)?;
+        let state_dir = StateDir::standard()?;
+        let (session, known) = match file.load() {
+            Ok(state) => {
+                let login = Login::Until(state.name().to_string(), state.expires().unix_ms());
+                (login, Some(state))
+            }
+            Err(ClientError::NotLoggedIn) => (Login::No, None),
+            Err(error) => (Login::Refused(error.to_string()), None),
+        };
+        let state_path = state_dir.path().unwrap_or(Path::new(""));
+        let mode = std::fs::metadata(state_path).ok().map(|it| it.permissions().mode());
+        let of_session = known.as_ref().map(|state| state.server().to_owned());
+        let named = self.global.server.clone().or(of_session);
+        let addresses = named.iter().flat_map(|servers| servers.split(','));
+        let mut servers: Vec<Server> = addresses
+            .map(|address| Server { address: address.to_owned(), ..Server::default() })
+            .collect();
+        let status = self.visit(&mut servers, known).await;
+        let now_ms = match &status {
+            Some(Ok((_, at_ms))) => *at_ms,
+            _ => now_ms(),
+        };
+        let taken = match (&session, &status) {
+            (Login::Until(..), Some(Ok(_))) => Some(self.try_session().await),
+            _ => None,
+        };
+        Ok(Facts {
+            taken,
+            unreadable: unreadable(state_path),
+            version: env!("CARGO_PKG_VERSION"),
+            servers,
+            status: status.map(|told| told.map(|(status, _)| status)),
+            now_ms,
+            session,
+            memory: (file.path().display().to_string(), file.is_in_memory()),
+            state: (state_path.display().to_string(), mode),
+        })
+    }
+
+    /// Whether the cluster takes the session.
+    async fn try_session(&self) -> Result<(), String> {
+        let tried = match self.session() {
+            Ok(session) => session.usage().await.map(drop),
+            Err(error) => Err(error),
+        };
+        tried.map_err(|error| error.to_string())
+    }
+
+    /// Goes to all servers, as far as each lets us, and asks for the state of the cluster.
+    async fn visit(
+        &self,
+        servers: &mut Vec<Server>,
+        known: Option<SessionState>,
+    ) -> Option<Result<Told, String>> {
+        *servers = all_at_once(std::mem::take(servers), reach).await;
+        if !servers.iter().any(Server::is_open) {
+            return None;
+        }
+        // Who shows no good certificate is not asked: that would only be tried again and again.
+        let trust = self.trust_before(known.as_ref());
+        if let Some(trust) = &trust {
+            look_at_certificates(servers, trust).await;
+            if !servers.iter().any(Server::is_open) {
+                return None;
+            }
+        }
+        let pinned = match self.pinned(known).await {
+            Ok(pinned) => pinned,
+            Err(error) => {
+                for server in servers.iter_mut().filter(|server| server.is_open()) {
+                    server.answered = Some(Err(error.to_string()));
+                }
+                return None;
+            }
+        };
+        if trust.is_none() {
+            let authorities = pinned.authorities.clone();
+            let trust = Trust { authorities, server_name: pinned.server_name.clone() };
+            look_at_certificates(servers, &trust).await;
+        }
+        let asked = all_at_once(std::mem::take(servers), |server| ask(server, pinned.clone()));
+        let mut told: Option<Result<Told, String>> = None;
+        for (server, answer) in asked.await {
+            servers.push(server);
+            told = match (told, answer) {
+                (Some(Ok(told)), _) => Some(Ok(told)),
+                (_, Some(answer)) => Some(answer),
+                (told, None) => told,
+            };
+        }
+        told
+    }
+
+    /// Whose certificates are good, where that is known without asking anybody.
+    fn trust_before(&self, known: Option<&SessionState>) -> Option<Trust> {
+        let server_name = self.global.server_name.clone().unwrap_or_default();
+        match (&self.global.server, &self.global.ca, known) {
+            (None, _, Some(state)) => {
+                let engine = Engine::of_session(state, StateDir::standard().ok()?).ok()?;
+                let Pinned { authorities, server_name, .. } = engine.pinned().clone();
+                Some(Trust { authorities, server_name })
+            }
+            (_, Some(file), _) => {
+                let authorities = read_certificates(file).ok()?;
+                let authorities = authorities.iter().map(|it| it.to_vec()).collect();
+                Some(Trust { authorities, server_name })
+            }
+            _ => None,
+        }
+    }
+
+    /// The cluster that has to answer: the one that was named, or else that of the session.
+    async fn pinned(&self, known: Option<SessionState>) -> Result<Pinned> {
+        let of_session = |state: &SessionState| -> Result<Pinned> {
+            Ok(Engine::of_session(state, StateDir::standard()?)?.pinned().clone())
+        };
+        let (server, mut state) = match (&self.global.server, known) {
+            (None, Some(state)) => return of_session(&state),
+            (Some(server), Some(state)) => (server, state),
+            (_, None) => return Ok(self.engine().await?.pinned().clone()),
+        };
+        match self.engine().await {
+            Ok(engine) => Ok(engine.pinned().clone()),
+            // Perhaps only these servers were never met, and their cluster was.
+            Err(_) if self.global.ca.is_none() => {
+                state.reach(server, self.global.server_name.as_deref());
+                of_session(&state)
+            }
+            Err(error) => Err(error),
+        }
+    }
+}
+
+impl Server {
+    /// Whether nothing has kept us from asking it so far.
+    fn is_open(&self) -> bool {
+        matches!(self.connected, Some(Ok(()))) && !matches!(self.shown, Some(Err(_)))
+    }
+}
+
+/// Does the same with all servers at the same time, so that one that is silent costs its time only once.
+async fn all_at_once<T, F>(servers: Vec<Server>, work: impl Fn(Server) -> F) -> Vec<T>
+where
+    T: Send + 'static,
+    F: Future<Output = T> + Send + 'static,
+{
+    let tasks: Vec<_> = servers.into_iter().map(|server| tokio::spawn(work(server))).collect();
+    let mut done = Vec::new();
+    for task in tasks {
+        done.push(task.await.expect("looking at a server does not panic, and nobody cancels it"));
+    }
+    done
+}
+
+async fn reach(mut server: Server) -> Server {
+    let found = within("name resolution", lookup_host(server.address.clone())).await;
+    let found = found.map(Iterator::collect::<Vec<_>>).and_then(|found| {
+        if found.is_empty() { Err("there is none".to_owned()) } else { Ok(found) }
+    });
+    server.resolved = Some(found.as_ref().map(|_| ()).map_err(Clone::clone));
+    if let Ok(found) = found {
+        let connected = within("connecting", TcpStream::connect(found.as_slice())).await;
+        server.connected = Some(connected.map(drop));
+    }
+    server
+}
+
+async fn look_at_certificates(servers: &mut Vec<Server>, trust: &Trust) {
+    let look = |mut server: Server| {
+        let Trust { authorities, server_name } = trust.clone();
+        async move {
+            if server.is_open() {
+                let name =
+                    if server_name.is_empty() { host_of(&server.address) } else { &server_name };
+                let shown = shown_certificate(&server.address, name, &authorities, CONNECT_WITHIN);
+                server.shown = Some(shown.await);
+            }
+            server
+        }
+    };
+    *servers = all_at_once(std::mem::take(servers), look).await;
+}
+
+/// Asks one gateway who it is, and how the cluster does.
+async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told, String>>) {
+    if !server.is_open() {
+        return (server, None);
+    }
+    let cluster = pinned.cluster;
+    let known_number = pinned.descriptor().map_or(0, |descriptor| descriptor.number);
+    let gateway = match (Pinned { server: server.address.clone(), ..pinned }).gateway() {
+        Ok(gateway) => gateway,
+        Err(error) => {
+            server.answered = Some(Err(error.to_string()));
+            return (server, None);
+        }
+    };
+    let answer = gateway.get_descriptor(GetDescriptorRequest { known_number }).await;
+    let answered = match answer {
+        Err(status) => Err(one_line(status.message()).into_owned()),
+        Ok(answer) if is_of(&answer.descriptor, cluster) => Ok(answer.version),
+        Ok(_) => Err("it belongs to another cluster".to_owned()),
+    };
+    let is_expected = answered.is_ok();
+    server.answered = Some(answered);
+    if !is_expected {
+        return (server, None);
+    }
+    let told = status_of(&gateway).await;
+    server.process = told.as_ref().ok().and_then(|(status, _)| status.gateway);
+    (server, Some(told))
+}
+
+fn is_of(descriptor: &[u8], cluster: ClusterId) -> bool {
+    let signed = decode::<SignedDescriptor>("cluster descriptor", descriptor);
+    signed.is_ok_and(|signed| signed.verify_first(Some(cluster)).is_ok())
+}
+
+/// The state of the cluster, once the leader has had the time to hear the storage nodes. What a new leader says before
+/// would be green about a node that is not there.
+async fn status_of(gateway: &GatewayTransport) -> Result<Told, String> {
+    let began = Instant::now();
+    loop {
+        let status = gateway.get_status().await;
+        let status = status.map_err(|status| one_line(status.message()).into_owned())?;
+        if health::unheard(&status).is_empty() || began.elapsed() > HEARD_WITHIN {
+            return Ok((status, now_ms()));
+        }
+        tokio::time::sleep(ASK_EVERY).await;
+    }
+}
+
+/// The first file or folder that is ours to read and cannot be.
+fn unreadable(folder: &Path) -> Option<String> {
+    let is_refused = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
+    let mut open = vec![folder.to_owned()];
+    while let Some(path) = open.pop() {
+        let looked = match std::fs::metadata(&path) {
+            Ok(found) if found.is_dir() => std::fs::read_dir(&path).map(|names| {
+                open.extend(names.flatten().take(FILES_LOOKED_AT).map(|name| name.path()));
+            }),
+            Ok(_) => std::fs::File::open(&path).map(drop),
+            Err(error) => Err(error),
+        };
+        if looked.is_err_and(|error| is_refused(&error)) {
+            return Some(path.display().to_string());
+        }
+    }
+    None
+}
+
+fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+async fn within<T>(
+    what: &str,
+    work: impl Future<Output = std::io::Result<T>>,
+) -> Result<T, String> {
+    match tokio::time::timeout(CONNECT_WITHIN, work).await {
+        Ok(done) => done.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("{what} took more than {} s", CONNECT_WITHIN.as_secs())),
+    }
+}

@@ -1,0 +1,448 @@
+//! `coffer status` and its narrower sisters: one question to the cluster, shown so that a tired person
+//! sees first what is wrong.
+
+use std::fmt::Write as _;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use coffer_client::Reach;
+use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus, ProcessStatus};
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::health::{self, Finding, Layout, Level, Pace, Progress, Room, span_text};
+use crate::ui::args::PathArg;
+use crate::ui::output::{self, size_text};
+
+/// Between two looks, to see how fast something moves.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// Characters of the bar that shows how full the cluster is.
+const BAR_WIDTH: u64 = 30;
+
+/// What was seen: the latest status, and the pace of each of its nodes.
+struct Seen {
+    status: GetStatusResponse,
+    paces: Vec<Option<Pace>>,
+    /// The path that was asked for, and which nodes were reached; none where it was not looked.
+    path: Option<(PathArg, Option<Reach>)>,
+}
+
+impl Console {
+    /// Looks once, and on where something is in progress, until it shows how fast.
+    async fn look(&self) -> Result<Seen> {
+        let (mut status, began) = (self.cluster_status().await?, Instant::now());
+        let elapsed_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let mut progress = Progress::new(&status);
+        while progress.is_worth_a_look(&status, elapsed_ms()) {
+            tokio::time::sleep(LOOK_EVERY).await;
+            status = self.cluster_status().await?;
+            progress.see(&status, elapsed_ms());
+        }
+        let paces = status.nodes.iter().map(|node| progress.pace(node)).collect();
+        Ok(Seen { status, paces, path: None })
+    }
+
+    pub(crate) async fn status(&self) -> Result<()> {
+        let mut seen = self.look().await?;
+        seen.path = Some((self.global.path, self.reach().await));
+        self.show(&seen.json(), &seen.text());
+        Ok(())
+    }
+
+    /// What is missing and how fast it comes.
+    pub(crate) async fn repair_status(&self) -> Result<()> {
+        let seen = self.look().await?;
+        let nodes = seen.status.nodes.iter().zip(&seen.paces);
+        let value: Vec<Value> = nodes
+            .map(|(node, pace)| {
+                json!({
+                    "id": node.id,
+                    "missing_chunks": node.missing_chunks,
+                    "quarantined_chunks": node.quarantined_chunks,
+                    "lost_chunks": node.lost_chunks,
+                    "surplus_chunks": node.surplus_chunks,
+                    "fetched_chunks": node.fetched_chunks,
+                    "seconds_left": pace.map(|pace| pace.seconds_left),
+                })
+            })
+            .collect();
+        let missing: u64 = seen.status.nodes.iter().map(|node| node.missing_chunks).sum();
+        let first = match missing {
+            0 => "nothing to repair: no chunk is missing".to_owned(),
+            _ => format!("{missing} copies are missing"),
+        };
+        self.show(&json!({ "nodes": value }), &[first, seen.progress()].concat());
+        Ok(())
+    }
+
+    /// What reading everything back has found.
+    pub(crate) async fn scrub_status(&self) -> Result<()> {
+        let status = self.cluster_status().await?;
+        let bad: u64 = status.nodes.iter().map(|node| node.quarantined_chunks).sum();
+        let mut text = match bad {
+            0 => "no damaged chunk is waiting for a new copy".to_owned(),
+            _ => format!("{bad} damaged chunks wait for a new copy"),
+        };
+        let mut nodes = Vec::new();
+        for node in &status.nodes {
+            let NodeStatus { id, chunks, quarantined_chunks: bad, .. } = node;
+            let _ = write!(text, "\n  {id}  {bad} of {chunks} chunks");
+            nodes.push(json!({ "id": id, "chunks": chunks, "quarantined_chunks": bad }));
+        }
+        self.show(&json!({ "quarantined_chunks": bad, "nodes": nodes }), &text);
+        Ok(())
+    }
+
+    pub(crate) async fn node_list(&self) -> Result<()> {
+        let status = self.cluster_status().await?;
+        let lines: Vec<String> = status.nodes.iter().map(|node| node_line(&status, node)).collect();
+        self.show(
+            &status.nodes.iter().map(|node| node_json(node, None)).collect(),
+            &lines.join("\n"),
+        );
+        Ok(())
+    }
+
+    pub(crate) async fn member_list(&self) -> Result<()> {
+        let status = self.cluster_status().await?;
+        let lines: Vec<String> = status.members.iter().map(member_line).collect();
+        self.show(&status.members.iter().map(member_json).collect(), &lines.join("\n"));
+        Ok(())
+    }
+
+    pub(crate) async fn layout_show(&self) -> Result<()> {
+        let status = self.cluster_status().await?;
+        let mut text = layout_text(&status);
+        let mut nodes = Vec::new();
+        for node in &status.nodes {
+            let NodeStatus { id, zone, weight, in_layout, proven_layout, .. } = node;
+            let share = if *in_layout { "has a share" } else { "has no share" };
+            let zone_text = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
+            let _ = write!(
+                text,
+                "\n  {id}  weight {weight}{zone_text}, {share}, proven {proven_layout}"
+            );
+            nodes.push(json!({
+                "id": id,
+                "zone": zone,
+                "weight": weight,
+                "in_layout": in_layout,
+                "proven_layout": proven_layout,
+            }));
+        }
+        let value = json!({
+            "layout_version": status.layout_version,
+            "former_layouts": status.former_layouts,
+            "nodes": nodes,
+        });
+        self.show(&value, &text);
+        Ok(())
+    }
+}
+
+impl Seen {
+    fn json(&self) -> Value {
+        let status = &self.status;
+        let findings = health::findings(status);
+        let problems = findings_json(&findings, Level::Problem);
+        json!({
+            "well": problems.is_empty(),
+            "headline": health::headline(status),
+            "problems": problems,
+            "warnings": findings_json(&findings, Level::Warning),
+            "revision": status.revision,
+            "log_time_ms": status.log_time_ms,
+            "inodes": status.inodes,
+            "deleted_inodes": status.deleted_inodes,
+            "charged_bytes": status.charged_bytes,
+            "log_root": hex::encode(&status.log_root),
+            "layout_version": status.layout_version,
+            "former_layouts": status.former_layouts,
+            "core_version": status.core_version,
+            "descriptor_number": status.descriptor_number,
+            "order_number": status.order_number,
+            "retention_ms": status.retention_ms,
+            "default_quota_bytes": status.default_quota_bytes,
+            "feed_position": status.feed_position,
+            "path": self.path.map(|(path, reach)| json!({
+                "taken": path_taken(path, reach),
+                "open_nodes": reach.map(|it| it.open),
+                "reached_nodes": reach.map(|it| it.reached),
+            })),
+            "gateway": status.gateway.as_ref().map(process_json),
+            "members": status.members.iter().map(member_json).collect::<Vec<_>>(),
+            "nodes": status.nodes.iter().zip(&self.paces)
+                .map(|(node, pace)| node_json(node, *pace)).collect::<Vec<_>>(),
+        })
+    }
+
+    fn text(&self) -> String {
+        let status = &self.status;
+        let mut text = health::headline(status);
+        for Finding { level, what, fix } in health::findings(status) {
+            let mark = match level {
+                Level::Problem => "!",
+                Level::Warning => "~",
+            };
+            let _ = write!(text, "\n{mark} {what}\n    {fix}");
+        }
+        text += &self.progress();
+        let sum = |of: fn(&NodeStatus) -> u64| status.nodes.iter().map(of).sum::<u64>();
+        let _ = write!(text, "\n\nroom      {}", room_text(status));
+        let (missing, bad) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
+        let surplus = sum(|it| it.surplus_chunks);
+        let _ =
+            write!(text, "\ncopies    {missing} missing, {bad} damaged, {surplus} to be dropped");
+        let _ = write!(text, "\nlayout    {}", layout_text(status));
+        let _ = write!(
+            text,
+            "\ncontent   {} files and directories, {} deleted; {} in all versions",
+            status.inodes.saturating_sub(status.deleted_inodes),
+            status.deleted_inodes,
+            size_text(status.charged_bytes)
+        );
+        let _ = write!(
+            text,
+            "\nlog       {} entries, last time {}",
+            status.revision,
+            output::log_time_text(status.log_time_ms)
+        );
+        if let Some((path, reach)) = self.path {
+            let _ = write!(text, "\npath      {}", path_text(path, reach));
+        }
+        text += "\n\nmetadata members";
+        for member in &status.members {
+            let _ = write!(text, "\n  {}", member_line(member));
+        }
+        text += "\n\nstorage nodes";
+        for node in &status.nodes {
+            let _ = write!(text, "\n  {}", node_line(status, node));
+        }
+        text
+    }
+
+    /// What is being done, node by node; empty when nothing is.
+    fn progress(&self) -> String {
+        let mut text = String::new();
+        for (node, pace) in self.status.nodes.iter().zip(&self.paces) {
+            let missing = node.missing_chunks.saturating_sub(node.lost_chunks);
+            if missing == 0 {
+                continue;
+            }
+            let _ = write!(text, "\n> storage node {}: {missing} to fetch", node.id);
+            let _ = match pace {
+                Some(pace) => write!(
+                    text,
+                    ", {} a second, about {} left",
+                    pace.chunks_per_second,
+                    span_text(pace.seconds_left.saturating_mul(1000))
+                ),
+                None => write!(text, ", nothing moves at the moment"),
+            };
+        }
+        text
+    }
+}
+
+/// By which way chunks go from here: straight to the nodes if all of them that take clients were reached.
+fn path_taken(path: PathArg, reach: Option<Reach>) -> &'static str {
+    match (path, reach) {
+        (PathArg::Direct, _) => "direct",
+        (PathArg::Auto, Some(reach)) if reach.open > 0 && reach.reached == reach.open => "direct",
+        (PathArg::Auto, Some(reach)) if reach.reached > 0 => "both",
+        _ => "gateway",
+    }
+}
+
+fn path_text(path: PathArg, reach: Option<Reach>) -> String {
+    let of = reach.map_or(String::new(), |reach| {
+        format!("; {} of {} nodes that take clients are within reach", reach.reached, reach.open)
+    });
+    let text = match path_taken(path, reach) {
+        "direct" => "chunks go straight to the storage nodes",
+        "both" => {
+            "chunks go straight to the storage nodes where they can, else through the gateway"
+        }
+        _ => "chunks go through the gateway",
+    };
+    format!("{text}{of}")
+}
+
+fn layout_text(status: &GetStatusResponse) -> String {
+    let version = status.layout_version;
+    match (health::layout(status), status.former_layouts) {
+        (Layout::Unknown, _) => {
+            format!("version {version}; the servers do not tell who has proven it")
+        }
+        (Layout::Proven { nodes }, _) => format!("version {version}, proven by all {nodes} nodes"),
+        (Layout::Moving { proven, nodes }, former) => format!(
+            "version {version}, proven by {proven} of {nodes} nodes; {former} former ones are kept"
+        ),
+    }
+}
+
+/// How full the storage nodes are together.
+fn room_text(status: &GetStatusResponse) -> String {
+    let (Room { bytes, free_bytes }, known) = health::room_of_all(status);
+    let nodes = status.nodes.len();
+    if known == 0 {
+        return format!("unknown; {nodes} nodes do not tell what their volumes hold");
+    }
+    let used = bytes.saturating_sub(free_bytes);
+    let of = if known == nodes { String::new() } else { format!("{known} of ") };
+    format!(
+        "{} {} of {} on {of}{nodes} nodes, {} free",
+        bar(used, bytes),
+        size_text(used),
+        size_text(bytes),
+        size_text(free_bytes)
+    )
+}
+
+fn member_line(member: &MemberStatus) -> String {
+    let state = match (member.leader, member.reachable) {
+        (true, _) => "leads".to_owned(),
+        (false, true) if !member.voter => {
+            format!("learns, {} entries behind; does not count yet", member.behind)
+        }
+        (false, true) => format!("follows, {} entries behind", member.behind),
+        (false, false) => "not reachable".to_owned(),
+    };
+    let volume = member.process.filter(|it| member.reachable && it.volume_size_bytes > 0);
+    let free = volume.map_or(String::new(), |volume| {
+        format!(", {} free on its volume", size_text(volume.volume_free_bytes))
+    });
+    format!("{}  {:<21} {state}{free}", member.id, member.address)
+}
+
+fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
+    if health::unheard(status).iter().any(|unheard| unheard.id == node.id) {
+        return format!("{}  {:<21} not heard by the new leader yet", node.id, node.address);
+    }
+    let state = match (node.reachable, node.fault.is_empty()) {
+        (false, _) => "does not report",
+        (true, false) => "takes no writes",
+        (true, true) => "there",
+    };
+    let mut text = format!(
+        "{}  {:<21} {state}, {} chunks, {}",
+        node.id,
+        node.address,
+        node.chunks,
+        size_text(node.used_bytes)
+    );
+    if let Some(Room { bytes, free_bytes }) = health::room_of_node(node) {
+        let percent = health::percent(node.used_bytes, bytes).unwrap_or(0);
+        let _ = write!(text, " ({percent} %), {} free", size_text(free_bytes));
+    }
+    if !node.zone.is_empty() {
+        let _ = write!(text, ", zone {}", node.zone);
+    }
+    if health::layout(status) != Layout::Unknown && node.in_layout {
+        let proven = health::has_proven(status, node);
+        text += if proven { ", share proven" } else { ", share not proven yet" };
+    }
+    text
+}
+
+fn member_json(member: &MemberStatus) -> Value {
+    json!({
+        "id": member.id,
+        "address": member.address,
+        "leader": member.leader,
+        "reachable": member.reachable,
+        "behind": member.behind,
+        "voter": member.voter,
+        "process": member.process.as_ref().map(process_json),
+    })
+}
+
+/// What a process says of itself, as far as it tells.
+fn process_json(process: &ProcessStatus) -> Value {
+    let told = |value: u64| (value != 0).then_some(value);
+    let volume = told(process.volume_size_bytes);
+    json!({
+        "certificate_start_ms": told(process.certificate_start_ms),
+        "certificate_expiry_ms": told(process.certificate_expiry_ms),
+        "volume_size_bytes": volume,
+        "volume_free_bytes": volume.map(|_| process.volume_free_bytes),
+        "clock_offset_ms": process.clock_offset_ms,
+    })
+}
+
+/// The findings of one level.
+pub(crate) fn findings_json(findings: &[Finding], level: Level) -> Vec<Value> {
+    let of_level = findings.iter().filter(|finding| finding.level == level);
+    of_level.map(|it| json!({ "what": it.what, "fix": it.fix })).collect()
+}
+
+fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {
+    let room = health::room_of_node(node);
+    json!({
+        "id": node.id,
+        "address": node.address,
+        "zone": node.zone,
+        "reachable": node.reachable,
+        "capacity_bytes": node.capacity_bytes,
+        "used_bytes": node.used_bytes,
+        "room_bytes": room.map(|room| room.bytes),
+        "free_bytes": room.map(|room| room.free_bytes),
+        "chunks": node.chunks,
+        "missing_chunks": node.missing_chunks,
+        "fault": node.fault,
+        "quarantined_chunks": node.quarantined_chunks,
+        "lost_chunks": node.lost_chunks,
+        "surplus_chunks": node.surplus_chunks,
+        "proven_layout": node.proven_layout,
+        "proven_position": node.proven_position,
+        "weight": node.weight,
+        "in_layout": node.in_layout,
+        "fetched_chunks": node.fetched_chunks,
+        "client_address": node.client_address,
+        "other_log": node.other_log,
+        "process": node.process.as_ref().map(process_json),
+        "seconds_left": pace.map(|pace| pace.seconds_left),
+    })
+}
+
+fn bar(used: u64, all: u64) -> String {
+    let Some(percent) = health::percent(used, all) else { return "unknown,".to_owned() };
+    let full = usize::try_from(percent.min(100) * BAR_WIDTH / 100).unwrap_or_default();
+    let width = usize::try_from(BAR_WIDTH).unwrap_or_default();
+    format!("[{:-<width$}] {percent} %,", "#".repeat(full))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::tests::well;
+
+    #[test]
+    fn the_page_says_first_what_is_wrong() {
+        let mut status = well();
+        let page = |status: &GetStatusResponse, pace| {
+            let paces = vec![pace; status.nodes.len()];
+            Seen { status: status.clone(), paces, path: None }.text()
+        };
+        let told = page(&status, None);
+        assert!(told.starts_with("everything is well"), "{told}");
+        assert!(told.contains("[###---------------------------] 10 %"), "{told}");
+        status.nodes[1].missing_chunks = 500;
+        let pace = Some(Pace { chunks_per_second: 4, seconds_left: 125 });
+        let told = page(&status, pace);
+        assert!(told.starts_with("1 problem\n! storage node 2 lacks 500 chunks\n"), "{told}");
+        assert!(told.contains("> storage node 2: 500 to fetch, 4 a second, about 2 min left"));
+        assert!(page(&status, None).contains("nothing moves"));
+        // Nothing filled in is no reason to divide by it.
+        assert!(page(&GetStatusResponse::default(), None).contains("room      unknown"));
+    }
+
+    #[test]
+    fn sizes_and_durations_read_well() {
+        assert_eq!(size_text(1), "1 KiB");
+        assert_eq!(size_text(5 << 20), "5 MiB");
+        assert_eq!(size_text((5 << 30) + (512 << 20)), "5.5 GiB");
+        assert_eq!(span_text(119_000), "119 s");
+        assert_eq!(span_text(7_300_000), "2 h");
+    }
+}

@@ -1,0 +1,37 @@
+//! `coffer version`
+
+use anyhow::Result;
+use coffer_client::Engine;
+use coffer_client::transport::pinning::StateDir;
+use serde_json::json;
+
+use crate::context::Console;
+
+pub(super) async fn run(console: &Console) -> Result<()> {
+    let ours = env!("CARGO_PKG_VERSION");
+    let mut text = format!("coffer {ours}");
+    let theirs = match known_engine(console).await {
+        Ok(Some(engine)) => engine.server_version().await.map_err(anyhow::Error::from).map(Some),
+        Ok(None) => Ok(None),
+        Err(error) => Err(error),
+    };
+    match &theirs {
+        Ok(None) => {}
+        Ok(Some(theirs)) => text += &format!("\ncluster {theirs}"),
+        // Our own version was asked for first; it is told whether or not the cluster is there.
+        Err(error) => text += &format!("\ncluster unknown: {error}"),
+    }
+    console.show(&json!({ "version": ours, "cluster": theirs.ok().flatten() }), &text);
+    Ok(())
+}
+
+/// The cluster that was named, or that a session knows; none where there is neither.
+async fn known_engine(console: &Console) -> Result<Option<Engine>> {
+    if console.global.server.is_some() {
+        return Ok(Some(console.engine().await?));
+    }
+    match console.file()?.load() {
+        Ok(state) => Ok(Some(Engine::of_session(&state, StateDir::standard()?)?)),
+        Err(_) => Ok(None),
+    }
+}

@@ -1,0 +1,95 @@
+//! `coffer find`
+
+use anyhow::Result;
+use coffer_client::{ClientError, Visit};
+use coffer_model::object::Kind;
+use glob::{MatchOptions, Pattern};
+
+use super::tree::visit_json;
+use crate::context::Console;
+use crate::ui::moment::At;
+use crate::ui::path::path;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Find {
+    /// Remote path
+    #[arg(default_value = "/")]
+    path: String,
+    /// Only names that match a pattern of `*`, `?` and `[…]`
+    #[arg(short, long, value_name = "PATTERN")]
+    name: Option<String>,
+    /// The pattern does not tell capitals from small letters
+    #[arg(short, long, requires = "name")]
+    ignore_case: bool,
+    /// Only this kind: f (file), d (directory), l (symbolic link)
+    #[arg(short = 't', long = "type", value_name = "KIND")]
+    kind: Option<FindKind>,
+    /// Only files of at least this many bytes
+    #[arg(long, value_name = "BYTES")]
+    min_size: Option<u64>,
+    /// Only files of at most this many bytes
+    #[arg(long, value_name = "BYTES")]
+    max_size: Option<u64>,
+    #[command(flatten)]
+    at: At,
+}
+
+/// What `find` looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum FindKind {
+    /// Files
+    F,
+    /// Directories
+    D,
+    /// Symbolic links
+    L,
+}
+
+impl Find {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console
+            .in_session(async |session| {
+                let matches = self.filter()?;
+                let session = self.at.session(session).await?;
+                let (first, mut walk) = session.walk_tree(&path(&self.path)?, usize::MAX).await?;
+                let mut next = Some(first);
+                while let Some(visit) = next {
+                    if matches(&visit) {
+                        console.show(&visit_json(&visit), &visit.path.to_string());
+                    }
+                    next = walk.next().await?;
+                }
+                Ok(())
+            })
+            .await
+    }
+
+    /// What decides about one name.
+    fn filter(&self) -> Result<impl Fn(&Visit) -> bool, ClientError> {
+        let pattern = self.name.as_deref().map(Pattern::new).transpose().map_err(|error| {
+            ClientError::Invalid { what: format!("the pattern cannot be read: {error}") }
+        })?;
+        let case = MatchOptions { case_sensitive: !self.ignore_case, ..MatchOptions::new() };
+        Ok(move |visit: &Visit| {
+            let stat = &visit.stat;
+            let named = pattern.as_ref().is_none_or(|pattern| {
+                visit
+                    .path
+                    .split()
+                    .is_some_and(|(_, name)| pattern.matches_with(name.as_str(), case))
+            });
+            let of_kind = self.kind.is_none_or(|wanted| {
+                matches!(
+                    (wanted, stat.kind),
+                    (FindKind::F, Kind::File)
+                        | (FindKind::D, Kind::Directory)
+                        | (FindKind::L, Kind::Symlink)
+                )
+            });
+            let sized = self.min_size.is_some() || self.max_size.is_some();
+            let fits = self.min_size.is_none_or(|least| stat.length >= least)
+                && self.max_size.is_none_or(|most| stat.length <= most);
+            named && of_kind && (!sized || (stat.kind == Kind::File && fits))
+        })
+    }
+}

@@ -1,0 +1,172 @@
+//! `coffer get` and `coffer cat`
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Result;
+use coffer_client::{ClientError, GetOptions, Session};
+use coffer_model::name::{RemotePath, UserName};
+use serde_json::json;
+use tokio::io::{AsyncWriteExt, stdout};
+
+use crate::command::told_tree;
+use crate::context::Console;
+use crate::ui::many::each;
+use crate::ui::moment::At;
+use crate::ui::path::{path, wants_recursive};
+use crate::ui::progress::Progress;
+
+#[derive(Debug, clap::Args)]
+#[command(override_usage = "coffer get [OPTIONS] <SOURCE>... [TARGET]")]
+pub(crate) struct Get {
+    /// Remote paths, and behind them where they go: a local file or directory, or `-` for standard output; default: the last name
+    /// of the source. A directory takes files under their own names. With -r the source becomes this path, unless that is `.` or
+    /// ends in `/`
+    #[arg(required = true, value_name = "SOURCE")]
+    paths: Vec<String>,
+    /// A directory with everything in it
+    #[arg(short, long)]
+    recursive: bool,
+    /// An older version
+    #[arg(long, value_name = "N", conflicts_with = "recursive")]
+    version: Option<u64>,
+    #[command(flatten)]
+    at: At,
+    /// Replace local files that exist
+    #[arg(short, long)]
+    force: bool,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Cat {
+    /// Remote paths
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// An older version
+    #[arg(long, value_name = "N", conflicts_with = "at")]
+    version: Option<u64>,
+    #[command(flatten)]
+    at: At,
+}
+
+impl Get {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let get = async |session: &Session| {
+            let session = &self.at.session(session).await?;
+            if self.at.is_given() && self.version.is_some() {
+                let what = "name a version or a moment, not both".to_owned();
+                return Err(ClientError::Invalid { what }.into());
+            }
+            let (sources, target) = match &self.paths[..] {
+                [source] => (std::slice::from_ref(source), None),
+                [sources @ .., target] => (sources, Some(target)),
+                [] => return Ok(()),
+            };
+            let target = target
+                .map(|target| Target::of(target, sources.len(), session.name()))
+                .transpose()?;
+            let one = async |source: &String| {
+                self.get_one(console, session, source, target.as_ref()).await
+            };
+            each(sources, one).await
+        };
+        console.in_session(get).await
+    }
+
+    async fn get_one(
+        &self,
+        console: &Console,
+        session: &Session,
+        source: &str,
+        target: Option<&Target>,
+    ) -> Result<()> {
+        let remote = path(source)?;
+        if target.is_some_and(|target| target.path == Path::new("-")) {
+            return print_file(session, &remote, self.version).await;
+        }
+        let name = match remote.split() {
+            Some((_, name)) => name.as_str().to_owned(),
+            None => remote.home().map_or_else(|| "root".to_owned(), ToString::to_string),
+        };
+        let local = match target {
+            None => PathBuf::from(&name),
+            Some(target) if target.takes_names || !self.recursive && target.path.is_dir() => {
+                target.path.join(&name)
+            }
+            Some(target) => target.path.clone(),
+        };
+        let options = GetOptions { version: self.version, overwrite: self.force };
+        let progress = Arc::new(Progress::new("get", console.global.json).with_sources(session));
+        if self.recursive {
+            let report = session.get_tree(&remote, &local, &options, progress.clone()).await?;
+            progress.finish();
+            return told_tree(console, "got", &report);
+        }
+        let bytes = match session.get_file(&remote, &local, &options, &*progress).await {
+            Err(ClientError::Exists { what }) => {
+                let what = format!("{what} is there, and `--force` replaces it; it");
+                return Err(ClientError::Exists { what }.into());
+            }
+            bytes => bytes.map_err(wants_recursive)?,
+        };
+        progress.finish();
+        console.told(
+            &json!({ "path": local.display().to_string(), "bytes": bytes }),
+            &format!("{}: {bytes} bytes", local.display()),
+        );
+        Ok(())
+    }
+}
+
+/// Where files go on this machine.
+struct Target {
+    path: PathBuf,
+    /// Whether it takes them under their own names, in any case.
+    takes_names: bool,
+}
+
+impl Target {
+    fn of(text: &str, sources: usize, user: &UserName) -> Result<Self> {
+        let path = PathBuf::from(text);
+        if sources > 1 && !path.is_dir() && text != "-" {
+            let what = format!("{text} is no directory, and several files go there");
+            return Err(ClientError::Invalid { what }.into());
+        }
+        let above = path.parent().filter(|above| !above.as_os_str().is_empty());
+        let looks_remote = text.starts_with(&format!("/{user}/"));
+        if looks_remote && above.is_some_and(|above| !above.exists()) {
+            let what = format!(
+                "{text} is in no directory here; behind the remote paths stands where they go"
+            );
+            return Err(ClientError::Invalid { what }.into());
+        }
+        let takes_names = sources > 1 || text.ends_with('/') || path.file_name().is_none();
+        Ok(Self { path, takes_names })
+    }
+}
+
+impl Cat {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let print = async |session: &Session| {
+            let session = self.at.session(session).await?;
+            let one = async |from: &String| print_file(&session, &path(from)?, self.version).await;
+            each(&self.paths, one).await
+        };
+        console.in_session(print).await
+    }
+}
+
+async fn print_file(session: &Session, from: &RemotePath, version: Option<u64>) -> Result<()> {
+    let mut reader = session.open(from, version).await?;
+    let mut out = stdout();
+    while let Some(piece) = reader.next().await? {
+        if let Err(error) = out.write_all(&piece).await {
+            // Whoever read has had enough, as with `| head`.
+            if error.kind() == std::io::ErrorKind::BrokenPipe {
+                return Ok(());
+            }
+            return Err(error.into());
+        }
+    }
+    Ok(out.flush().await?)
+}

@@ -1,0 +1,34 @@
+//! `coffer mkdir`
+
+use anyhow::Result;
+use serde_json::json;
+
+use crate::context::Console;
+use crate::ui::many::each;
+use crate::ui::path::path;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Mkdir {
+    /// Remote paths
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// Also the directories above; no error if it exists
+    #[arg(short, long)]
+    parents: bool,
+}
+
+impl Mkdir {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console
+            .in_session(async |session| {
+                let one = async |text: &String| {
+                    let path = path(text)?;
+                    session.mkdir(&path, self.parents).await?;
+                    console.noted(&json!({ "path": path.exact() }));
+                    Ok(())
+                };
+                each(&self.paths, one).await
+            })
+            .await
+    }
+}

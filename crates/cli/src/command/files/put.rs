@@ -1,0 +1,214 @@
+//! `coffer put`
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Result;
+use coffer_client::types::progress::Transfer;
+use coffer_client::{ClientError, PutOptions, PutTreeOptions, Session, WriteOptions};
+use coffer_model::chunk::ChunkClass;
+use coffer_model::name::{FileName, RemotePath};
+use serde_json::{Value, json};
+
+use crate::command::told_tree;
+use crate::context::Console;
+use crate::ui::many::each;
+use crate::ui::path::{below, into_directory, path};
+use crate::ui::progress::Progress;
+use crate::ui::selected::Selected;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Put {
+    /// Local files or directories, or `-` for standard input
+    #[arg(required = true, value_name = "SOURCE")]
+    sources: Vec<PathBuf>,
+    /// Remote path; a directory that exists, a home, or one ending in `/` takes files under their own names. With -r the source
+    /// becomes this path, unless that is a home or ends in `/`
+    target: String,
+    /// A directory with everything in it
+    #[arg(short, long)]
+    recursive: bool,
+    /// Only if the remote file has this version (0: only if there is none)
+    #[arg(long, value_name = "N", conflicts_with = "recursive")]
+    if_version: Option<u64>,
+    /// 64 KiB slots instead of 1 MiB: for files that are changed at random places
+    #[arg(long)]
+    small_slots: bool,
+    /// Write at this offset of the existing file and keep the rest
+    #[arg(long, value_name = "BYTES", conflicts_with_all = ["recursive", "append", "small_slots"])]
+    offset: Option<u64>,
+    /// Write at the end of the existing file
+    #[arg(long, conflicts_with_all = ["recursive", "small_slots"])]
+    append: bool,
+    #[command(flatten)]
+    selected: Selected,
+}
+
+impl Put {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        if self.sources.len() > 1 && (self.if_version.or(self.offset).is_some() || self.append) {
+            let what = "--if-version, --offset and --append are for one file".to_owned();
+            return Err(ClientError::Invalid { what }.into());
+        }
+        let target = into_directory(&self.target, self.sources.len());
+        let put = async |session: &Session| {
+            // As `mkdir -p`: what comes first must not decide whether the others find it.
+            if self.recursive && target.ends_with('/') {
+                let directory = path(&target)?;
+                if directory.split().is_some() {
+                    session.mkdir(&directory, true).await?;
+                }
+            }
+            let one = async |source: &PathBuf| {
+                let way = Way { source, target: &target };
+                if self.recursive && !way.is_single() {
+                    self.put_tree(console, session, way).await
+                } else if self.offset.is_some() || self.append {
+                    self.write_part(console, session, way).await
+                } else {
+                    self.put_file(console, session, way).await
+                }
+            };
+            each(&self.sources, one).await
+        };
+        console.in_session(put).await
+    }
+
+    fn class(&self) -> Option<ChunkClass> {
+        self.small_slots.then_some(ChunkClass::Small)
+    }
+
+    async fn put_tree(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let progress = Arc::new(Progress::new("put", console.global.json));
+        let mut remote = path(way.target)?;
+        // `.` has no name of its own: what is in it goes in.
+        let is_home = remote.split().is_none() && way.source.file_name().is_some();
+        if way.target.ends_with('/') || is_home {
+            remote = below(&remote, local_name(way.source)?)?;
+        }
+        let (class, selection) = (self.class(), self.selected.selection()?);
+        let options = PutTreeOptions { class, selection, ..PutTreeOptions::standard() };
+        let report = session.put_tree(way.source, &remote, &options, progress.clone()).await?;
+        progress.finish();
+        told_tree(console, "put", &report)
+    }
+
+    /// Writes into a file that exists.
+    async fn write_part(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let remote = path(way.target)?;
+        let options = WriteOptions { if_version: self.if_version, ..WriteOptions::standard() };
+        let (source, offset) = (way.source, self.offset);
+        let report = if way.is_from_stdin() {
+            let reader = Box::new(std::io::stdin());
+            session.write_from(reader, source, &remote, offset, &options).await?
+        } else {
+            session.write_from_file(source, &remote, offset, &options).await?
+        };
+        told_report(console, &remote, report.version, report.length, &report.transfer);
+        Ok(())
+    }
+
+    async fn put_file(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let progress = Progress::new("put", console.global.json);
+        let options = PutOptions {
+            class: self.class(),
+            if_version: self.if_version,
+            ..PutOptions::standard()
+        };
+        let (remote, report) = if way.is_from_stdin() {
+            let remote = path(way.target)?;
+            let reader = Box::new(std::io::stdin());
+            let report = session.put(reader, way.source, &remote, &options, &progress).await?;
+            (remote, report)
+        } else {
+            let source = way.source;
+            let metadata = std::fs::metadata(source).map_err(|error| ClientError::Local {
+                doing: "read",
+                path: source.into(),
+                why: error.into(),
+            })?;
+            if metadata.is_dir() {
+                let what = format!("{} is a directory; use -r", source.display());
+                return Err(ClientError::Invalid { what }.into());
+            }
+            let mut remote = path(way.target)?;
+            if way.target.ends_with('/') {
+                remote = below(&remote, local_name(source)?)?;
+            }
+            let put = match session.put_file(source, &remote, &options, &progress).await {
+                Err(ClientError::IsADirectory { .. }) if !way.target.ends_with('/') => {
+                    remote = below(&remote, local_name(source)?)?;
+                    session.put_file(source, &remote, &options, &progress).await
+                }
+                put => put,
+            };
+            (remote, put?)
+        };
+        progress.finish();
+        told_report(console, &remote, report.version, report.length, &report.transfer);
+        Ok(())
+    }
+}
+
+/// What goes where.
+#[derive(Clone, Copy)]
+struct Way<'a> {
+    source: &'a Path,
+    target: &'a str,
+}
+
+impl Way<'_> {
+    fn is_from_stdin(&self) -> bool {
+        self.source == Path::new("-")
+    }
+
+    /// Whether it is one file, for which -r means nothing.
+    fn is_single(&self) -> bool {
+        self.is_from_stdin() || self.source.is_file()
+    }
+}
+
+/// The last name of a path on this machine.
+fn local_name(path: &Path) -> Result<FileName, ClientError> {
+    use std::os::unix::ffi::OsStrExt;
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let name = absolute.file_name().map(OsStrExt::as_bytes).unwrap_or_default();
+    FileName::from_bytes(name).map_err(|why| ClientError::InvalidName {
+        name: String::from_utf8_lossy(name).into_owned(),
+        why,
+    })
+}
+
+fn told_report(
+    console: &Console,
+    remote: &RemotePath,
+    version: u64,
+    length: u64,
+    transfer: &Transfer,
+) {
+    let mut value = transfer_json(transfer);
+    if let Value::Object(fields) = &mut value {
+        fields.insert("path".to_owned(), remote.exact().into());
+        fields.insert("version".to_owned(), version.into());
+        fields.insert("size".to_owned(), length.into());
+    }
+    let text = format!(
+        "{remote}: version {version}, {length} bytes; sent {} chunks ({} bytes) and {} bytes of slots, {} chunks were \
+         there already",
+        transfer.slots_sent,
+        transfer.chunk_bytes_sent,
+        transfer.slot_change_bytes_sent,
+        transfer.chunks_skipped
+    );
+    console.told(&value, &text);
+}
+
+pub(super) fn transfer_json(transfer: &Transfer) -> Value {
+    json!({
+        "chunks_sent": transfer.slots_sent,
+        "chunk_bytes_sent": transfer.chunk_bytes_sent,
+        "slot_bytes_sent": transfer.slot_change_bytes_sent,
+        "chunks_skipped": transfer.chunks_skipped,
+        "holes": transfer.holes,
+    })
+}

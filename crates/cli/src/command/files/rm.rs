@@ -1,0 +1,41 @@
+//! `coffer rm`
+
+use anyhow::Result;
+use coffer_client::ClientError;
+use serde_json::json;
+
+use crate::context::Console;
+use crate::ui::many::each;
+use crate::ui::path::{path, wants_recursive};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Rm {
+    /// Remote paths
+    #[arg(required = true, value_name = "PATH")]
+    paths: Vec<String>,
+    /// Directories with everything in them
+    #[arg(short, long)]
+    recursive: bool,
+    /// No error for what is not there
+    #[arg(short, long)]
+    force: bool,
+}
+
+impl Rm {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console
+            .in_session(async |session| {
+                let one = async |text: &String| {
+                    let path = path(text)?;
+                    match session.remove(&path, self.recursive).await {
+                        Err(ClientError::NotFound { .. }) if self.force => return Ok(()),
+                        removed => removed.map_err(wants_recursive)?,
+                    }
+                    console.noted(&json!({ "path": path.exact() }));
+                    Ok(())
+                };
+                each(&self.paths, one).await
+            })
+            .await
+    }
+}

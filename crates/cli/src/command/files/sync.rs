@@ -1,0 +1,298 @@
+//! `coffer sync`: one tree becomes like another. Without --yes it only says what it would do.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use anyhow::Result;
+use coffer_client::{
+    ClientError, Difference, Emptied, Note, Progress as Listener, Session, Step, SyncOptions,
+    SyncReport,
+};
+use coffer_model::text::one_line;
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::ui::exit::Partial;
+use crate::ui::output::{self, entry_mark, kind_name};
+use crate::ui::path::path;
+use crate::ui::progress::Progress;
+use crate::ui::selected::Selected;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Sync {
+    /// What is to be like: a local directory, or a remote one
+    source: String,
+    /// What is made like it. One of both is remote: it begins with a home that `coffer ls /` shows, /alice/…
+    target: String,
+    /// Do it; without this nothing is changed
+    #[arg(short, long)]
+    yes: bool,
+    /// Only say what would be done, which is also the rule
+    #[arg(short = 'n', long, conflicts_with = "yes")]
+    dry_run: bool,
+    /// Delete what only the target has, and replace what is of another kind there. Local files go to .coffer-trash in
+    /// the target for 30 days
+    #[arg(long)]
+    delete: bool,
+    /// Read both sides and compare content where the size is the same; the time then decides nothing
+    #[arg(short, long)]
+    checksum: bool,
+    #[command(flatten)]
+    selected: Selected,
+}
+
+/// Which of both is remote.
+#[derive(Debug, PartialEq, Eq)]
+enum Direction {
+    ToRemote,
+    ToLocal,
+}
+
+/// A remote path begins with one of the homes that the user sees; exactly one of both has to.
+fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, ClientError> {
+    let is_remote = |text: &str| {
+        let home = text.strip_prefix('/').map(|rest| rest.split('/').next().unwrap_or_default());
+        home.is_some_and(|home| homes.iter().any(|it| it == home))
+    };
+    match (is_remote(source), is_remote(target)) {
+        (false, true) => Ok(Direction::ToRemote),
+        (true, false) => Ok(Direction::ToLocal),
+        (true, true) => Err(ClientError::Invalid {
+            what: format!(
+                "both paths look remote, for `coffer ls /` shows where they begin; write the local one as /.{target}"
+            ),
+        }),
+        (false, false) => Err(ClientError::Invalid {
+            what: format!(
+                "one of both must be remote, and begin with a home that `coffer ls /` shows: /{}",
+                homes.join(", /")
+            ),
+        }),
+    }
+}
+
+/// Shows differences as they are found, above the progress of what is done about them.
+pub(super) struct Shown {
+    pub(super) progress: Progress,
+    pub(super) json: bool,
+}
+
+impl Listener for Shown {
+    fn found(&self, files: u64, bytes: u64) {
+        self.progress.found(files, bytes);
+    }
+
+    fn bytes(&self, count: u64) {
+        self.progress.bytes(count);
+    }
+
+    fn done(&self, path: &str) {
+        self.progress.done(path);
+    }
+
+    fn differs(&self, difference: &Difference) {
+        self.progress.aside(|| {
+            if self.json {
+                output::json(&difference_json(difference));
+            } else {
+                output::line(&difference_line(difference));
+            }
+        });
+    }
+
+    fn noted(&self, path: &str, note: Note) {
+        self.progress.noted(path, note);
+    }
+
+    fn failed(&self, path: &str, error: &ClientError) {
+        self.progress.failed(path, error);
+    }
+}
+
+fn difference_line(difference: &Difference) -> String {
+    let (path, mark) = (one_line(&difference.path), entry_mark(difference.kind));
+    match difference.step {
+        Step::Add => format!("+ {path}{mark}"),
+        Step::Change(why) if difference.is_newer => {
+            format!("~ {path}{mark} ({why}; the one there is newer)")
+        }
+        Step::Change(why) => format!("~ {path}{mark} ({why})"),
+        Step::Delete => format!("- {path}{mark}"),
+    }
+}
+
+fn difference_json(difference: &Difference) -> Value {
+    let (step, why) = match difference.step {
+        Step::Add => ("add", None),
+        Step::Change(why) => ("change", Some(why)),
+        Step::Delete => ("delete", None),
+    };
+    let kind = kind_name(difference.kind);
+    json!({
+        "step": step,
+        "path": difference.path,
+        "kind": kind,
+        "bytes": difference.bytes,
+        "why": why,
+        "target_is_newer": difference.is_newer,
+    })
+}
+
+fn sum_text(report: &SyncReport, applied: bool) -> String {
+    let SyncReport { added, changed, deleted, unchanged, .. } = report;
+    let moved = output::size_text(report.bytes);
+    if added + changed + deleted + report.failed == 0 {
+        return format!("nothing to do, all {unchanged} names are the same");
+    }
+    match applied {
+        true => {
+            let mut text = format!(
+                "{added} added, {changed} changed, {deleted} deleted, {unchanged} the same; {moved} moved"
+            );
+            if let Some(trash) = &report.trash {
+                text += &format!("\nwhat was deleted is kept for 30 days in {}", trash.display());
+            }
+            text
+        }
+        false => format!(
+            "{added} to add, {changed} to change, {deleted} to delete, {unchanged} the same; {moved} to move\n\
+             nothing was changed; with --yes it is done"
+        ),
+    }
+}
+
+fn emptied_json(emptied: &Emptied) -> Value {
+    json!({ "path": emptied.path, "deleted": emptied.deleted, "names": emptied.names })
+}
+
+/// Warns of local directories that lose more than half of their names.
+fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
+    if report.emptied.is_empty() {
+        return None;
+    }
+    let warning = match direction {
+        Direction::ToLocal => {
+            "warning: more than half of these local directories is only here and gets deleted; if nobody deleted it \
+             remotely, a server may be hiding it:"
+        }
+        Direction::ToRemote => {
+            "warning: more than half of these remote directories gets deleted, for it is not here; is the right disk \
+             mounted?"
+        }
+    };
+    let mut text = warning.to_owned();
+    for Emptied { path, deleted, names } in &report.emptied {
+        let path = one_line(path);
+        text += &format!("\n  {path}: {deleted} of {names} names");
+    }
+    Some(text)
+}
+
+impl Sync {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console.in_session(async |session| self.sync(console, session).await).await
+    }
+
+    async fn sync(&self, console: &Console, session: &Session) -> Result<()> {
+        let Self { source, target, .. } = self;
+        let options = SyncOptions {
+            apply: self.yes,
+            delete: self.delete,
+            compare_content: self.checksum,
+            selection: self.selected.selection()?,
+        };
+        let progress =
+            Progress::new("sync", console.global.json || !self.yes).with_sources(session);
+        let shown = Arc::new(Shown { progress, json: console.global.json });
+        let homes = session.list(&path("/")?, false).await?;
+        let homes: Vec<String> = homes.into_iter().map(|home| home.name.to_string()).collect();
+        let direction = direction(&homes, source, target)?;
+        let before = match direction {
+            Direction::ToRemote if self.yes && self.delete => {
+                Some(session.status().await?.revision)
+            }
+            _ => None,
+        };
+        let report = match direction {
+            Direction::ToRemote => {
+                let (local, remote) = (Path::new(source), path(target)?);
+                session.sync_to_remote(local, &remote, &options, shown.clone()).await?
+            }
+            Direction::ToLocal => {
+                let (remote, local) = (path(source)?, Path::new(target));
+                session.sync_to_local(&remote, local, &options, shown.clone()).await?
+            }
+        };
+        shown.progress.finish();
+        let emptied: Vec<Value> = report.emptied.iter().map(emptied_json).collect();
+        let value = json!({
+            "applied": self.yes,
+            "added": report.added,
+            "changed": report.changed,
+            "deleted": report.deleted,
+            "unchanged": report.unchanged,
+            "bytes": report.bytes,
+            "failed": report.failed,
+            "passed_over": report.passed_over,
+            "trash": report.trash.as_ref().map(|trash| trash.display().to_string()),
+            "emptied": emptied,
+        });
+        if let Some(warning) = emptied_text(&report, &direction) {
+            output::remark(&warning);
+            if let Some(before) = before {
+                output::remark(&format!(
+                    "to undo it: coffer restore --yes --at @{before} {target}"
+                ));
+            }
+        }
+        console.told(&value, &sum_text(&report, self.yes));
+        if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use coffer_model::object::Kind;
+
+    use super::*;
+
+    #[test]
+    fn which_side_is_remote_shows_in_the_paths() {
+        let homes = ["alice".to_owned(), "srv".to_owned()];
+        let rows = [
+            ("docs", "/alice/docs", Some(Direction::ToRemote)),
+            ("/alice", "/tmp/x", Some(Direction::ToLocal)),
+            ("/alice/a", "/./alice/a", Some(Direction::ToLocal)),
+            ("/alice/a", "/alice/b", None),
+            ("/alicea", "/bob/b", None),
+            ("photos", "/srv/photos", Some(Direction::ToRemote)),
+            ("/./srv/x", "/alice/x", Some(Direction::ToRemote)),
+            ("/srv/x", "/alice/x", None),
+        ];
+        for (source, target, expected) in rows {
+            assert_eq!(direction(&homes, source, target).ok(), expected, "{source} {target}");
+        }
+    }
+
+    #[test]
+    fn differences_and_sums_read_well() {
+        let difference = |step, kind| Difference {
+            step,
+            path: "a/b".to_owned(),
+            kind,
+            bytes: 7,
+            is_newer: false,
+        };
+        let line = |step, kind| difference_line(&difference(step, kind));
+        assert_eq!(line(Step::Add, Kind::Directory), "+ a/b/");
+        assert_eq!(line(Step::Change("time"), Kind::File), "~ a/b (time)");
+        assert_eq!(line(Step::Delete, Kind::Symlink), "- a/b@");
+        let report = SyncReport { unchanged: 5, ..SyncReport::default() };
+        assert_eq!(sum_text(&report, false), "nothing to do, all 5 names are the same");
+        let report = SyncReport { deleted: 1, ..report };
+        assert!(sum_text(&report, false).contains("1 to delete"));
+        assert!(sum_text(&report, true).contains("1 deleted"));
+    }
+}

@@ -1,0 +1,174 @@
+//! `coffer discover`, and finding a cluster for who does not say where it is.
+
+use std::collections::BTreeMap;
+use std::io::IsTerminal;
+use std::pin::pin;
+use std::time::Duration;
+
+use anyhow::Result;
+use coffer_client::transport::pinning::{StateDir, authority_of, is_user_of, known_clusters};
+use coffer_client::{Authority, ClientError, Endpoint, Engine, Pinned};
+use coffer_discovery::{Announcement, Found, browse};
+use coffer_model::id::ClusterId;
+use coffer_model::name::UserName;
+use futures_util::future::ready;
+use futures_util::stream::{self, StreamExt};
+use serde_json::json;
+use tokio::time::timeout;
+
+use crate::context::Console;
+use crate::ui::output;
+
+/// How long announcements are listened for.
+const LISTEN_FOR: Duration = Duration::from_millis(1500);
+/// How long a cluster may take to answer that was met before. Then it is looked for elsewhere.
+const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+/// Places that are tried together, and how long all of them may take.
+const AT_ONCE: usize = 8;
+const REACH_WITHIN: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(console: &Console) -> Result<()> {
+    let known = known_clusters(&StateDir::standard()?);
+    let is_known = |id: &ClusterId| known.iter().any(|it| it.cluster == *id);
+    let found = by_cluster(browse(LISTEN_FOR, is_known).await?);
+    if console.global.json {
+        let clusters = found.iter().map(|(id, at)| {
+            let servers: Vec<&str> = at.iter().map(|it| it.at.as_str()).collect();
+            json!({ "cluster": id.to_string(), "servers": servers, "known": is_known(id) })
+        });
+        output::json(&clusters.collect());
+        return Ok(());
+    }
+    for (id, at) in &found {
+        output::line(&line(id, at, is_known(id)));
+    }
+    if found.is_empty() {
+        output::remark("no cluster is announced on this network");
+    }
+    Ok(())
+}
+
+fn line(id: &ClusterId, at: &[Announcement], is_known: bool) -> String {
+    let servers: Vec<&str> = at.iter().map(|it| it.at.as_str()).collect();
+    let known = if is_known { "  met before" } else { "" };
+    format!("{id}  {}{known}", servers.join(", "))
+}
+
+fn by_cluster(found: Vec<Found>) -> BTreeMap<ClusterId, Vec<Announcement>> {
+    let mut clusters: BTreeMap<ClusterId, Vec<Announcement>> = BTreeMap::new();
+    for Found { announcement, .. } in found {
+        let at = clusters.entry(announcement.cluster).or_default();
+        if !at.contains(&announcement) {
+            at.push(announcement);
+        }
+    }
+    clusters
+}
+
+/// Which cluster a user means who does not name a server.
+#[derive(Debug, clap::Args)]
+pub(super) struct ClusterArgs {
+    /// Where no server is named: use the cluster with this id that is found on the local network, and ask nothing
+    #[arg(long, value_name = "ID")]
+    cluster: Option<ClusterId>,
+}
+
+impl ClusterArgs {
+    /// The cluster of `--server`; else the one where the user has logged in before on this machine; else one that is announced on
+    /// the local network.
+    pub(super) async fn engine(&self, console: &Console, name: &UserName) -> Result<Engine> {
+        if console.global.server.is_some() {
+            return console.engine().await;
+        }
+        let state_dir = StateDir::standard()?;
+        let known: Vec<Pinned> = known_clusters(&state_dir)
+            .into_iter()
+            .filter(|it| self.cluster.is_none_or(|wanted| wanted == it.cluster))
+            .collect();
+        let is_theirs = |it: &&Pinned| is_user_of(&state_dir, &it.cluster, name);
+        for pinned in known.iter().filter(is_theirs) {
+            let server_name = Some(pinned.server_name.clone()).filter(|name| !name.is_empty());
+            let server = pinned.server.clone();
+            let endpoint = Endpoint { server, server_name, authority: Authority::Pinned };
+            if let Some(engine) = reach(console, &endpoint, &state_dir).await {
+                return Ok(engine);
+            }
+        }
+        let mut found =
+            by_cluster(browse(LISTEN_FOR, |id| known.iter().any(|it| it.cluster == *id)).await?);
+        found.retain(|id, _| self.cluster.is_none_or(|wanted| wanted == *id));
+        let met: Vec<&Pinned> = known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
+        let id = match (self.cluster, &met[..]) {
+            (Some(id), _) if found.contains_key(&id) => id,
+            // The latest of those that are known is the likeliest, if the user is known there.
+            (None, [first, ..]) if is_theirs(first) || same(&met) => first.cluster,
+            _ => choose(&found)?,
+        };
+        // Anybody can announce that a cluster is where it is not.
+        let pinned = known.iter().find(|it| it.cluster == id);
+        let tried = found.remove(&id).unwrap_or_default().into_iter().map(|announced| {
+            let state_dir = &state_dir;
+            async move {
+                let authorities = match pinned {
+                    Some(pinned) => pinned.authorities.clone(),
+                    None => {
+                        let authority = timeout(ANSWER_WITHIN, authority_of(&id, &announced.at));
+                        vec![authority.await.ok()?.ok()?]
+                    }
+                };
+                let authority = Authority::Cluster { id, authorities };
+                let (server, server_name) = (announced.at.clone(), announced.server_name);
+                let endpoint = Endpoint { server, server_name, authority };
+                Some((announced.at, reach(console, &endpoint, state_dir).await?))
+            }
+        });
+        let mut reached = pin!(stream::iter(tried).buffer_unordered(AT_ONCE).filter_map(ready));
+        if let Ok(Some((at, engine))) = timeout(REACH_WITHIN, reached.next()).await {
+            output::remark(&format!("cluster {id} at {at}"));
+            return Ok(engine);
+        }
+        let detail = format!("cluster {id} is announced here, and nobody of it answers");
+        Err(ClientError::Unavailable { detail }.into())
+    }
+}
+
+fn same(met: &[&Pinned]) -> bool {
+    met.windows(2).all(|pair| pair[0].cluster == pair[1].cluster)
+}
+
+async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> Option<Engine> {
+    let route = console.global.path.into();
+    let connecting = Engine::connect_by(endpoint, state_dir.clone(), route);
+    match timeout(ANSWER_WITHIN, connecting).await {
+        Ok(Ok(engine)) => Some(engine),
+        Ok(Err(error)) => {
+            tracing::debug!(%error, server = endpoint.server, "this cluster does not answer there");
+            None
+        }
+        Err(_) => None,
+    }
+}
+
+/// Has a person compare the id of a cluster that was never met: whoever can announce one can make one.
+fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
+    let nothing = "say where the cluster is: --server host:port, or $COFFER_SERVER. None is announced on this network";
+    let Some((first, at)) = found.first_key_value() else {
+        return Err(ClientError::Invalid { what: nothing.to_owned() }.into());
+    };
+    let lines: Vec<String> = found.iter().map(|(id, at)| line(id, at, false)).collect();
+    output::remark(&format!("announced on this network:\n  {}", lines.join("\n  ")));
+    if found.len() > 1 || !std::io::stdin().is_terminal() {
+        let what = "say which cluster you mean with --cluster ID, after you have compared its id with what its \
+                    administrator says"
+            .to_owned();
+        return Err(ClientError::Invalid { what }.into());
+    }
+    let question = format!(
+        "Is {first} the id that the administrator of the cluster at {} has told you?",
+        at[0].at
+    );
+    if output::asked(&question)? {
+        return Ok(*first);
+    }
+    Err(ClientError::Invalid { what: "then nothing is sent there".to_owned() }.into())
+}

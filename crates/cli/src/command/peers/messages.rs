@@ -1,0 +1,281 @@
+//! `coffer send`, `inbox` and `receive`
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Result;
+use coffer_client::{ClientError, Inbox, Incoming, Message, Outgoing, Session, Silent, Wanted};
+use coffer_model::name::UserName;
+use coffer_model::time::utc_text;
+use coffer_proto::v1::watch_peers_response::Event;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use crate::command::peers::list::Watching;
+use crate::context::{Console, SkipReport};
+use crate::ui::many::each;
+use crate::ui::output::{self, entry_mark, kind_name, size_text};
+use crate::ui::path::user;
+use crate::ui::progress::Progress;
+
+/// How often messages are looked for at least, where they are followed.
+const LOOK_EVERY: Duration = Duration::from_secs(30);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Send {
+    /// A user or group
+    to: String,
+    /// Local files, if every argument names one; otherwise the words of a text
+    #[arg(required = true)]
+    what: Vec<String>,
+    /// Send the arguments as a text, even if they name files
+    #[arg(long, conflicts_with = "file")]
+    text: bool,
+    /// Send the arguments as files or folders
+    #[arg(long)]
+    file: bool,
+}
+
+impl Send {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let (to, files) = (user(&self.to)?, self.files()?);
+        let send = async |session: &Session| {
+            if files.is_empty() {
+                let number =
+                    session.send(&to, Outgoing::Text(&self.what.join(" ")), &Silent).await?;
+                let value = json!({ "to": to.as_str(), "kind": "text", "number": number });
+                console.told(&value, &format!("sent to {to} as a text"));
+                return Ok(());
+            }
+            let one = async |file: &PathBuf| {
+                let progress = Arc::new(Progress::new("send", console.global.json));
+                let (kind, number) = if file.is_dir() {
+                    ("directory", session.send_directory(&to, file, progress.clone()).await?)
+                } else {
+                    ("file", session.send(&to, Outgoing::Local(file), &*progress).await?)
+                };
+                progress.finish();
+                let path = file.display().to_string();
+                let value =
+                    json!({ "to": to.as_str(), "kind": kind, "number": number, "path": path });
+                console.told(&value, &format!("{path}: sent to {to} as a {kind}"));
+                Ok(())
+            };
+            if files.len() > 1 {
+                // An unknown recipient is one error, not one per file.
+                session.fingerprint(&to).await?;
+            }
+            each(&files, one).await
+        };
+        console.in_session(send).await
+    }
+
+    /// The local paths to send; none if the arguments are a text.
+    fn files(&self) -> Result<Vec<PathBuf>, ClientError> {
+        if self.text {
+            return Ok(Vec::new());
+        }
+        let paths: Vec<PathBuf> = self.what.iter().map(PathBuf::from).collect();
+        let all_exist = paths.iter().all(|path| path.exists());
+        // An unquoted name with spaces.
+        let joined = PathBuf::from(self.what.join(" "));
+        if self.file {
+            return Ok(if !all_exist && joined.exists() { vec![joined] } else { paths });
+        }
+        if paths.iter().all(|path| path.is_file()) {
+            return Ok(paths);
+        }
+        if all_exist && paths.iter().any(|path| path.is_file()) {
+            let what = "the arguments name both files and folders; use --file to send them, or --text to send their names";
+            return Err(ClientError::Invalid { what: what.to_owned() });
+        }
+        if let Some(path) = [&joined].into_iter().chain(&paths).find(|path| path.exists()) {
+            let kind = if path.is_dir() { "folder" } else { "file" };
+            output::remark(&format!(
+                "warning: sending a text, but '{}' is also a {kind}; use --file to send the {kind}, or --text to hide this warning",
+                path.display()
+            ));
+        }
+        Ok(Vec::new())
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InboxArgs {
+    /// Also messages that were shown before
+    #[arg(short, long)]
+    all: bool,
+    /// Only messages of this user, also if you have nothing to do with each other yet
+    #[arg(long, value_name = "USER")]
+    from: Option<String>,
+    /// Go on, and show messages as they come
+    #[arg(short, long, conflicts_with = "all")]
+    follow: bool,
+}
+
+impl InboxArgs {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let wanted = if self.all { Wanted::All } else { Wanted::New };
+        let wanted = wanted.sent_by(self.from.as_deref().map(user).transpose()?);
+        let show = async |session: &Session| {
+            if !self.follow {
+                return show_all(console, session, &wanted, console.global.json).await;
+            }
+            let mut skipped = SkipReport::default();
+            let mut events = Watching::of(session, true);
+            loop {
+                // First the stream: what comes between the two is then told of. Of very many messages not each is.
+                let event = match timeout(LOOK_EVERY, events.next()).await {
+                    Ok(event) => event?,
+                    Err(_) => None,
+                };
+                if event.is_none_or(|event| event.event() == Event::Message) {
+                    show_all(console, session, &wanted, false).await?;
+                    skipped.print_new(session);
+                }
+            }
+        };
+        console.in_session(show).await
+    }
+}
+
+/// Shows messages: in one document, or each by itself.
+async fn show_all(
+    console: &Console,
+    session: &Session,
+    wanted: &Wanted,
+    in_one: bool,
+) -> Result<()> {
+    loop {
+        let inbox = session.inbox(wanted).await?;
+        if in_one {
+            let messages: Vec<Value> = inbox.messages.iter().map(message_json).collect();
+            let (unknown, more) = (unknown(&inbox), inbox.has_more);
+            output::json(&json!({ "messages": messages, "unknown": unknown, "more": more }));
+            return Ok(());
+        }
+        show(console, &inbox);
+        if wanted.is_all() && inbox.has_more {
+            output::remark("these are the latest; older ones are left out");
+        }
+        // What cannot be noted would come again and again.
+        if !inbox.has_more || !inbox.is_noted || wanted.is_all() {
+            return Ok(());
+        }
+    }
+}
+
+fn show(console: &Console, inbox: &Inbox) {
+    for message in &inbox.messages {
+        console.show(&message_json(message), &message_line(message));
+    }
+    for (name, count) in &inbox.unknown {
+        let text = format!(
+            "{count} messages of {name}, with whom you have nothing to do yet: `coffer inbox --from {name}` shows them"
+        );
+        output::remark(&text);
+    }
+    if !inbox.is_noted {
+        output::remark("it could not be noted that these were shown: they come again");
+    }
+}
+
+fn unknown(inbox: &Inbox) -> Value {
+    inbox.unknown.iter().map(|(name, count)| (name.to_string(), json!(count))).collect()
+}
+
+fn message_json(message: &Message) -> Value {
+    let (text, file) = match &message.content {
+        Incoming::Text(text) => (Some(text), None),
+        Incoming::File { path, name, kind, bytes } => {
+            let file = json!({ "path": path.exact(), "name": name.as_str(), "kind": kind_name(*kind), "bytes": bytes });
+            (None, Some(file))
+        }
+    };
+    json!({
+        "from": message.from.as_str(),
+        "group": message.group.as_ref().map(UserName::as_str),
+        "number": message.number,
+        "time_ms": message.time_ns / 1_000_000,
+        "text": text,
+        "file": file,
+    })
+}
+
+fn message_line(message: &Message) -> String {
+    let to = message.group.as_ref().map_or_else(String::new, |group| format!(" to {group}"));
+    let content = match &message.content {
+        // Only a line that begins at the left says who has sent something.
+        Incoming::Text(text) => text.trim_end().replace('\n', "\n    "),
+        Incoming::File { name, kind, bytes, .. } => {
+            format!(
+                "[{name}{}, {}: `coffer receive` fetches it]",
+                entry_mark(*kind),
+                size_text(*bytes)
+            )
+        }
+    };
+    format!("{} {}{to}: {content}", utc_text(message.time_ns), message.from)
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Receive {
+    /// Into this directory
+    #[arg(default_value = ".")]
+    dir: PathBuf,
+    /// Only files from this user, who may be a new sender
+    #[arg(long, value_name = "USER")]
+    from: Option<String>,
+}
+
+impl Receive {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let wanted = Wanted::Files.sent_by(self.from.as_deref().map(user).transpose()?);
+        let receive = async |session: &Session| {
+            let inbox = session.inbox(&wanted).await?;
+            let (mut received, mut failed) = (Vec::new(), None);
+            for message in &inbox.messages {
+                let Message { from, content: Incoming::File { name, .. }, .. } = message else {
+                    continue;
+                };
+                let progress =
+                    Arc::new(Progress::new("receive", console.global.json).with_sources(session));
+                let local = match session.receive(message, &self.dir, progress.clone()).await {
+                    Ok(local) => local.display().to_string(),
+                    // One failure must not block the other files.
+                    Err(error) => {
+                        output::report_file(&format!("{name} from {from}"), &error);
+                        let is_hopeless = error.is_hopeless();
+                        failed.get_or_insert(error);
+                        if is_hopeless {
+                            break;
+                        }
+                        continue;
+                    }
+                };
+                progress.finish();
+                if !console.global.json {
+                    output::line(&format!("{local} from {from}"));
+                }
+                received.push(json!({ "path": local, "from": from.as_str() }));
+            }
+            if console.global.json {
+                output::json(&received.into());
+            } else if inbox.messages.is_empty() && inbox.unknown.is_empty() {
+                output::remark("no files are waiting");
+            }
+            for (sender, count) in &inbox.unknown {
+                let files = if *count == 1 { "file" } else { "files" };
+                output::remark(&format!(
+                    "{count} {files} waiting from new sender {sender}: run `coffer receive --from {sender}`"
+                ));
+            }
+            if inbox.has_more {
+                output::remark("more files are waiting: run the command again");
+            }
+            failed.map_or(Ok(()), |error| Err(error.into()))
+        };
+        console.in_session(receive).await
+    }
+}

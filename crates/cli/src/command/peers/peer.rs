@@ -1,0 +1,167 @@
+//! `coffer peer`
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use coffer_client::{ClientError, Session};
+use coffer_peer::{PORT, PeerError, PeerOptions, Ready, announce_gateway};
+use coffer_proto::v1::watch_peers_response::Event;
+use coffer_service::observe::telemetry::{self, LogFormat};
+use coffer_service::process::shutdown::Shutdown;
+use rustix::system::uname;
+
+use crate::command::peers::list::Watching;
+use crate::context::Console;
+use crate::server::roles::LogArgs;
+use crate::ui::path::path;
+use crate::ui::{output, sizes};
+
+/// How often it is looked whether somebody has logged in.
+const LOGIN_EVERY: Duration = Duration::from_secs(2);
+/// How long to wait before it is tried again to take part.
+const AGAIN_AFTER: Duration = Duration::from_secs(5);
+/// Chunks are kept up to this much where nobody says otherwise, or a tenth of what is free.
+const CACHE_BYTES: u64 = 10 << 30;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Peer {
+    /// What this machine is called; its host name where this is left out
+    #[arg(long, value_name = "NAME")]
+    device: Option<String>,
+    /// Where other machines reach this one; a port that is taken is replaced by a free one
+    #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([0, 0, 0, 0], PORT)))]
+    listen: SocketAddr,
+    /// Everybody who is logged in may see this machine. So it is anyway where registration needs an invite
+    #[arg(long, conflicts_with = "hidden")]
+    visible: bool,
+    /// Only you may see this machine, and it serves nobody else
+    #[arg(long)]
+    hidden: bool,
+    /// How much room chunks may take that you have read or stored; 10G, or a tenth of what is free, where this is left out
+    #[arg(long, value_name = "SIZE")]
+    cache: Option<String>,
+    /// How much this machine gives each second, such as 2M
+    #[arg(long, value_name = "SIZE")]
+    upload_limit: Option<String>,
+    /// How much it fetches each second for the folders that it keeps copies of
+    #[arg(long, value_name = "SIZE")]
+    download_limit: Option<String>,
+    /// Keep whole sealed copies of folders, in so much room
+    #[arg(long, value_name = "SIZE", requires = "folders")]
+    lend: Option<String>,
+    /// The folders for --lend
+    #[arg(requires = "lend")]
+    folders: Vec<String>,
+    /// Do not announce the cluster on the local network
+    #[arg(long)]
+    no_announce: bool,
+    #[command(flatten)]
+    logging: LogArgs,
+}
+
+impl Peer {
+    /// Takes part whenever the user is logged in, until SIGTERM or SIGINT.
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let shutdown = Shutdown::new();
+        shutdown.listen_for_signals().context("cannot listen for signals")?;
+        let _telemetry = telemetry::init(LogFormat::Text, &self.logging.log, None)?;
+        let mut is_waiting = false;
+        while !shutdown.is_cancelled() {
+            let session = match console.session() {
+                Ok(session) => session,
+                Err(ClientError::NotLoggedIn | ClientError::SessionExpired) => {
+                    if !is_waiting {
+                        output::remark("waits until you log in: `coffer login`");
+                        is_waiting = true;
+                    }
+                    wait(&shutdown, LOGIN_EVERY).await;
+                    continue;
+                }
+                Err(error) => return Err(error.into()),
+            };
+            is_waiting = false;
+            let options = self.options(&session)?;
+            let part = shutdown.child();
+            if !self.no_announce {
+                part.spawn("announcement", announce_gateway(session.clone(), part.clone()));
+            }
+            part.spawn("messages", tell_of_messages(session.clone(), part.clone()));
+            let user = session.name().clone();
+            let ready = |Ready { address }: Ready| {
+                output::line(&format!(
+                    "{user} is online on this machine, at port {}",
+                    address.port()
+                ));
+            };
+            let ended = coffer_peer::run(session.clone(), options, part.clone(), ready).await;
+            part.cancel();
+            match ended {
+                Ok(()) => {}
+                Err(PeerError::Client(ClientError::SessionExpired | ClientError::NotLoggedIn)) => {
+                    output::remark("the session has ended; waits until you log in again");
+                    is_waiting = true;
+                    // Whoever logs in has another session.
+                    while !shutdown.is_cancelled()
+                        && console.session().is_ok_and(|it| it.expires() == session.expires())
+                    {
+                        wait(&shutdown, LOGIN_EVERY).await;
+                    }
+                }
+                Err(PeerError::Client(error)) if error.is_temporary() => {
+                    tracing::warn!(%error, "this machine is offline for a while");
+                    wait(&shutdown, AGAIN_AFTER).await;
+                }
+                Err(PeerError::Client(error)) => return Err(error.into()),
+                Err(error) => return Err(error.into()),
+            }
+        }
+        Ok(())
+    }
+
+    fn options(&self, session: &Session) -> Result<PeerOptions> {
+        let size = |text: &Option<String>| text.as_deref().map(sizes::bytes).transpose();
+        let cache = session.peer_cache().ok_or(ClientError::Stopped)?;
+        let free = coffer_peer::free_bytes(cache.dir());
+        let folders = self.folders.iter().map(|folder| path(folder));
+        let folders = folders.collect::<Result<Vec<_>, _>>()?;
+        let host = uname().nodename().to_string_lossy().into_owned();
+        Ok(PeerOptions {
+            device: self.device.clone().unwrap_or(host),
+            listen: self.listen,
+            visible: self.visible || !self.hidden && !session.descriptor().open_registration,
+            hidden: self.hidden,
+            cache_bytes: size(&self.cache)?.unwrap_or(CACHE_BYTES.min(free / 10)),
+            upload_bytes_per_second: size(&self.upload_limit)?.unwrap_or(0),
+            download_bytes_per_second: size(&self.download_limit)?.unwrap_or(0),
+            lend: size(&self.lend)?.map(|bytes| (bytes, folders)),
+        })
+    }
+}
+
+async fn wait(shutdown: &Shutdown, time: Duration) {
+    tokio::select! {
+        () = shutdown.cancelled() => {}
+        () = tokio::time::sleep(time) => {}
+    }
+}
+
+/// Says who has sent a message.
+async fn tell_of_messages(session: Session, shutdown: Shutdown) {
+    let mut events = Watching::of(&session, true);
+    loop {
+        let event = tokio::select! {
+            () = shutdown.cancelled() => return,
+            event = events.next() => event,
+        };
+        match event {
+            Ok(Some(event))
+                if event.event() == Event::Message && event.from != session.name().as_str() =>
+            {
+                output::line(&format!("{} has sent a message: `coffer inbox`", event.from));
+            }
+            Ok(_) => {}
+            Err(_) => wait(&shutdown, AGAIN_AFTER).await,
+        }
+    }
+}

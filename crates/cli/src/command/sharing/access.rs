@@ -1,0 +1,111 @@
+//! `coffer access`
+
+use anyhow::Result;
+use coffer_client::{AccessEffect, AccessGrant, Session};
+use coffer_model::name::UserName;
+use coffer_model::object::Role;
+use serde_json::{Value, json};
+
+use super::shared::{item_json, item_line};
+use crate::context::Console;
+use crate::ui::output::{self, log_time_text};
+use crate::ui::path::{path, user};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Access {
+    /// Remote path: who can open it, and why
+    #[arg(required_unless_present = "user")]
+    path: Option<String>,
+    /// What this user can open of all that you administer
+    #[arg(long, value_name = "USER", conflicts_with = "path")]
+    user: Option<String>,
+}
+
+impl Access {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let show = async |session: &Session| match (&self.path, &self.user) {
+            (Some(of), _) => {
+                let list = session.access(&path(of)?).await?;
+                if console.global.json {
+                    output::json(&list.iter().map(grant_json).collect());
+                    return Ok(());
+                }
+                list.iter().map(grant_line).for_each(|line| output::line(&line));
+                if list.is_empty() {
+                    output::remark("restricted, and all its members have been revoked");
+                }
+                Ok(())
+            }
+            (None, who) => {
+                let items = session.shared_with(&user(who.as_deref().unwrap_or_default())?).await?;
+                if console.global.json {
+                    output::json(&items.iter().map(item_json).collect());
+                    return Ok(());
+                }
+                items.iter().map(item_line).for_each(|line| output::line(&line));
+                if !items.is_empty() {
+                    let who = who.as_deref().unwrap_or_default();
+                    output::remark(&format!(
+                        "to end it: `coffer unshare PATH {who}`; for the home of a group, `coffer group remove GROUP {who}`"
+                    ));
+                }
+                Ok(())
+            }
+        };
+        console.in_session(show).await
+    }
+}
+
+pub(super) const fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Reader => "reader",
+        Role::Writer => "writer",
+        Role::Admin => "admin",
+    }
+}
+
+pub(super) fn grant_json(grant: &AccessGrant) -> Value {
+    json!({
+        "user": grant.user.as_str(),
+        "role": role_name(grant.role),
+        "until_ms": grant.until.map(|until| until.unix_ms()),
+        "through": grant.through.as_ref().map(ToString::to_string),
+        "owner": grant.is_owner,
+        "at_gateway": grant.at_gateway,
+        "group": grant.is_group,
+    })
+}
+
+pub(super) fn grant_line(grant: &AccessGrant) -> String {
+    let mut line = format!("{:<8} {}", role_name(grant.role), grant.user);
+    if grant.is_group {
+        line.push_str(" (group)");
+    }
+    if grant.is_owner {
+        line.push_str(", whose home it is");
+    }
+    if let Some(through) = &grant.through {
+        line.push_str(&format!(", by the list of {through}"));
+    }
+    if let Some(until) = grant.until {
+        line.push_str(&format!(", until {}", log_time_text(until.unix_ms())));
+    }
+    if grant.at_gateway {
+        line.push_str(", at a gateway");
+    }
+    line
+}
+
+/// Says who lost or gained access as a side effect, and returns the same as JSON.
+pub(super) fn report_effects(effects: &[AccessEffect]) -> Value {
+    let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect::<Vec<_>>();
+    let report = |AccessEffect { path, lost, gained }: &AccessEffect| {
+        for (users, verb) in [(lost, "lost"), (gained, "gained")] {
+            if !users.is_empty() {
+                output::remark(&format!("{path}: {} {verb} access", names(users).join(", ")));
+            }
+        }
+        json!({ "path": path.exact(), "lost": names(lost), "gained": names(gained) })
+    };
+    effects.iter().map(report).collect()
+}

@@ -1,0 +1,125 @@
+//! `coffer share`
+
+use anyhow::Result;
+use coffer_client::{AccessChange, AccessChanged, AccessGrant, Session};
+use coffer_model::name::RemotePath;
+use coffer_model::object::Role;
+use jiff::Zoned;
+use serde_json::json;
+
+use super::access::{grant_json, role_name};
+use crate::context::Console;
+use crate::ui::moment::until;
+use crate::ui::output::{self, log_time_text};
+use crate::ui::path::{path, user};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Share {
+    /// Remote path of a file or directory
+    path: String,
+    /// With whom: a user or a group
+    #[arg(required_unless_present = "restricted")]
+    user: Option<String>,
+    /// What they may do: readers read, writers also change, admins also share [default: reader]
+    #[arg(long, value_name = "ROLE", requires = "user")]
+    role: Option<RoleName>,
+    /// Until when: `2026-12-31` (that day included), `14 days`, `18:00`
+    #[arg(long, value_name = "TIME", requires = "user")]
+    until: Option<String>,
+    /// Keep the user's current role and expiry unless --role or --until sets them
+    #[arg(long, requires = "user")]
+    keep: bool,
+    /// Whether only the people on this list have access, and not those of the directories above
+    #[arg(long, value_name = "YES|NO")]
+    restricted: Option<YesNo>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum RoleName {
+    Reader,
+    Writer,
+    Admin,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+enum YesNo {
+    Yes,
+    No,
+}
+
+impl Share {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        console.in_session(async |session| self.share(console, session).await).await
+    }
+
+    async fn share(&self, console: &Console, session: &Session) -> Result<()> {
+        let path = path(&self.path)?;
+        let given = self.user.as_deref().map(user).transpose()?;
+        let until = self.until.as_deref().map(|text| until(text, &Zoned::now())).transpose()?;
+        if let Some(restricted) = self.restricted {
+            let change = AccessChange::Restrict(restricted == YesNo::Yes);
+            session.change_access(&path, &change).await?;
+        }
+        let mut changed = AccessChanged::default();
+        if let Some(user) = given.clone() {
+            let role = self.role.map(|role| match role {
+                RoleName::Reader => Role::Reader,
+                RoleName::Writer => Role::Writer,
+                RoleName::Admin => Role::Admin,
+            });
+            let change = if self.keep {
+                AccessChange::Update { user, role, until }
+            } else {
+                AccessChange::Give { user, role: role.unwrap_or(Role::Reader), until }
+            };
+            changed = session.change_access(&path, &change).await?;
+        }
+        let list = session.access(&path).await?;
+        let grant = list.iter().find(|grant| Some(&grant.user) == given.as_ref());
+        if console.global.json {
+            output::json(&json!({
+                "path": path.exact(),
+                "access": list.iter().map(grant_json).collect::<Vec<_>>(),
+                "previous": changed.previous.as_ref().map(grant_json),
+                "path_clashes": changed.clashes.iter().map(RemotePath::exact).collect::<Vec<_>>(),
+            }));
+        } else if let Some(grant) = grant {
+            self.report(&path, grant, &changed);
+        } else {
+            let users: Vec<&str> = list.iter().map(|grant| grant.user.as_str()).collect();
+            output::line(&format!("{path}: access for {}", users.join(", ")));
+        }
+        Ok(())
+    }
+
+    fn report(&self, path: &RemotePath, grant: &AccessGrant, changed: &AccessChanged) {
+        let user = &grant.user;
+        output::line(&format!("{path}: {user} is {}", terms(grant)));
+        if let Some(previous) =
+            changed.previous.as_ref().filter(|previous| terms(previous) != terms(grant))
+        {
+            let is_by_default = self.role.is_none() && previous.role != grant.role
+                || self.until.is_none() && previous.until.is_some() && grant.until.is_none();
+            let hint = if is_by_default {
+                "; --keep keeps the role or expiry that you do not set"
+            } else {
+                ""
+            };
+            output::remark(&format!("{user} was {}{hint}", terms(previous)));
+        }
+        for moved in &changed.clashes {
+            output::remark(&format!(
+                "{user} also knows {moved} as {path}; run `coffer share {moved} {user} --keep` so that both open"
+            ));
+        }
+        if grant.at_gateway {
+            output::remark(&format!("{user} logs in at a gateway, which sees what {user} reads"));
+        }
+    }
+}
+
+/// A role with its expiry.
+fn terms(grant: &AccessGrant) -> String {
+    let until = grant.until.map(|until| format!(" until {}", log_time_text(until.unix_ms())));
+    format!("{}{}", role_name(grant.role), until.unwrap_or_default())
+}

@@ -1,0 +1,68 @@
+//! `coffer unshare`
+
+use anyhow::Result;
+use coffer_client::{AccessChange, ClientError};
+use serde_json::json;
+
+use crate::context::Console;
+use crate::ui::output;
+use crate::ui::path::{path, user};
+
+/// What a revocation does not undo.
+pub(super) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded copies and the keys of earlier content cannot be revoked";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Unshare {
+    /// Remote path that was shared
+    path: String,
+    /// Who loses access
+    user: String,
+}
+
+impl Unshare {
+    pub(super) async fn run(self, console: &Console) -> Result<()> {
+        let unshare = async |session: &coffer_client::Session| {
+            let (path, user) = (path(&self.path)?, user(&self.user)?);
+            let changed =
+                session.change_access(&path, &AccessChange::Take { user: user.clone() }).await?;
+            if changed.is_orphaned {
+                output::remark(&format!(
+                    "{path} has no admin left; `coffer share {path} {user}` undoes this until its key is rotated"
+                ));
+            }
+            let list = match session.access(&path).await {
+                // The user has revoked their own access.
+                Err(ClientError::Denied { .. }) => Vec::new(),
+                list => list?,
+            };
+            let mut still = list.iter().find(|grant| grant.user == user).cloned();
+            for group in list.iter().filter(|grant| grant.is_group) {
+                let members = session.group_members(&group.user).await?;
+                if members.iter().any(|member| member.user == user) {
+                    output::remark(&format!(
+                        "{user} still has access through the group {}",
+                        group.user
+                    ));
+                    still.get_or_insert_with(|| group.clone());
+                }
+            }
+            let is_still_in = still.is_some();
+            let below = session.shared_with(&user).await?;
+            let below = below.iter().filter(|item| path.contains(&item.path) && item.path != path);
+            for item in below {
+                output::remark(&format!("{user} is still on the list of {}", item.path));
+            }
+            let through = still.and_then(|grant| grant.through).map(|path| path.to_string());
+            let value =
+                json!({ "path": path.exact(), "user": user.as_str(), "still_through": through });
+            console.told(&value, &format!("{path}: {user} is off the list"));
+            if let Some(through) = through {
+                output::remark(&format!("{user} still has access by the list of {through}"));
+            } else if !is_still_in {
+                output::remark(REVOCATION_LIMIT);
+            }
+            Ok(())
+        };
+        console.in_session(unshare).await
+    }
+}

@@ -1,0 +1,151 @@
+//! What all commands share: the options, the session of this machine's user, and how results are shown.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use coffer_client::transport::pinning::StateDir;
+use coffer_client::{Authority, ClientError, Endpoint, Engine, Reach, Session, SessionFile};
+use coffer_proto::v1::GetStatusResponse;
+use serde_json::Value;
+
+use crate::command::with_figures;
+use crate::ui::args::Global;
+use crate::ui::output;
+
+/// Where a command is run.
+pub(crate) struct Console {
+    pub(crate) global: Global,
+}
+
+/// Names the items that failed verification. A command that polls keeps one, so that a lasting failure is printed once.
+#[derive(Default)]
+pub(crate) struct SkipReport(BTreeSet<String>);
+
+impl SkipReport {
+    pub(crate) fn print_new(&mut self, session: &Session) {
+        let previous = std::mem::take(&mut self.0);
+        for error in session.skipped() {
+            let text = error.to_string();
+            if self.0.insert(text.clone()) && !previous.contains(&text) {
+                output::report(&error.into());
+            }
+        }
+    }
+}
+
+impl Console {
+    pub(crate) fn file(&self) -> Result<SessionFile, ClientError> {
+        SessionFile::standard(&self.global.session)
+    }
+
+    pub(crate) fn session(&self) -> Result<Session, ClientError> {
+        let mut state = self.file()?.load()?;
+        if let Some(server) = self.global.server.as_deref().filter(|it| *it != state.server()) {
+            state.reach(server, self.global.server_name.as_deref());
+        }
+        let session = Session::resume_by(state, &StateDir::standard()?, self.global.path.into())?;
+        session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
+        Ok(session)
+    }
+
+    /// Does something as the user who is logged in.
+    pub(crate) async fn in_session(
+        &self,
+        work: impl AsyncFnOnce(&Session) -> Result<()>,
+    ) -> Result<()> {
+        let session = self.session().map_err(|error| match error {
+            // A session that another program has opened may be elsewhere.
+            ClientError::NotLoggedIn => {
+                let place = self.file().map(|file| file.path().display().to_string());
+                let place = place.unwrap_or_default();
+                anyhow::Error::from(error).context(format!(
+                    "there is no session in {place}, which XDG_RUNTIME_DIR decides"
+                ))
+            }
+            error => error.into(),
+        })?;
+        let session = session.tolerant();
+        session.can_save_marks().await.context(
+            "nothing was done, for this could not be remembered; set XDG_STATE_HOME to a folder that can be written",
+        )?;
+        let done = with_figures(&session, work(&session).await).await;
+        // What was seen is remembered also when the command failed.
+        let saved = session.save_marks().await;
+        session.settle().await;
+        self.tell_ways(&session);
+        let mut skipped = session.skipped();
+        // The last skipped item becomes the command's error, unless the command has its own.
+        let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
+        skipped.into_iter().for_each(|error| output::report(&error.into()));
+        done?;
+        match saved {
+            // What was to be done is done.
+            Err(error @ ClientError::Local { .. }) => {
+                let text = "what the cluster has shown cannot be remembered for the next command";
+                output::remark(&format!("{text}: {}", output::chain(&error.into())));
+                Ok(())
+            }
+            saved => Ok(saved?),
+        }
+    }
+
+    /// The cluster that `--server` names, without a session.
+    pub(crate) async fn engine(&self) -> Result<Engine> {
+        let Some(server) = self.global.server.clone() else {
+            let what = "say where the cluster is: --server host:port, or $COFFER_SERVER";
+            return Err(ClientError::Invalid { what: what.to_owned() }.into());
+        };
+        let authority = match &self.global.ca {
+            Some(file) => Authority::PemFile(file.clone()),
+            None => Authority::Pinned,
+        };
+        let server_name = self.global.server_name.clone();
+        let endpoint = Endpoint { server, server_name, authority };
+        Ok(Engine::connect_by(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
+    }
+
+    /// Shows JSON or text.
+    pub(crate) fn show(&self, value: &Value, text: &str) {
+        if self.global.json { output::json(value) } else { output::line(text) }
+    }
+
+    /// Says by which way chunks went, if it was asked for.
+    fn tell_ways(&self, session: &Session) {
+        if self.global.verbose {
+            let ways = session.ways();
+            if self.global.json {
+                output::json_remark(&output::ways_json(&ways));
+            } else {
+                output::remark(&output::ways_text(&ways));
+            }
+        }
+    }
+
+    /// Says to programs what was done; people see that no error came.
+    pub(crate) fn noted(&self, value: &Value) {
+        if self.global.json {
+            output::json(value);
+        }
+    }
+
+    /// Says what was done, to whoever watches.
+    pub(crate) fn told(&self, value: &Value, text: &str) {
+        if self.global.json { output::json(value) } else { output::remark(text) }
+    }
+
+    /// The state of a cluster is no secret; nobody needs to be logged in to see it.
+    pub(crate) async fn cluster_status(&self) -> Result<GetStatusResponse> {
+        match self.session() {
+            Ok(session) => Ok(session.status().await?),
+            Err(_) => Ok(self.engine().await?.status().await?),
+        }
+    }
+
+    /// Which storage nodes are within reach of this machine.
+    pub(crate) async fn reach(&self) -> Option<Reach> {
+        match self.session() {
+            Ok(session) => session.reach().await,
+            Err(_) => self.engine().await.ok()?.reach().await,
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! Creates the keys, certificates, volumes and configuration of a new cluster.
+
+pub(crate) mod bootstrap;
+pub(crate) mod machines;
+pub(crate) mod ports;

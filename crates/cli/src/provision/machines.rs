@@ -1,0 +1,249 @@
+//! `coffer found`: the folders of a cluster that runs on several machines, made in one place by whoever will
+//! be its administrator; later its new certificates, and the folders of machines that are added.
+//!
+//! ```text
+//! <dir>/descriptor  layout  ca.pem    the signed records of the cluster, and what clients trust
+//! <dir>/founded.json                  where it was founded, and what was added
+//! <dir>/secret/                       the administrator's key, the authority's key, the login seed: stays
+//! <dir>/certificates/<machine>/       the present certificates of a machine, laid out like its folder
+//! <dir>/<machine>/                    goes to that machine, once, to wherever it is to be
+//!     descriptor  layout  ca.pem
+//!     metadata/  storage/  gateway/   config.toml and tls/ of each server, and the volume in data/
+//! ```
+
+pub(crate) mod certificates;
+mod folder;
+mod newcomer;
+pub(crate) mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use coffer_model::descriptor::{Member, StorageNode};
+use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
+use serde_json::json;
+
+use crate::provision::bootstrap::{
+    CLUSTER_FILE, Founder, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
+    descriptor_file,
+};
+use crate::provision::machines::folder::{Site, port_of, volume};
+use crate::provision::machines::record::{PORT, Record};
+use crate::ui::args::Global;
+use crate::ui::output;
+
+/// The most machines of a new cluster; more come with `coffer node add`.
+const MACHINES_MAX: usize = 256;
+/// How many machines get a metadata member, where there are as many.
+const MEMBERS: usize = 3;
+/// Ports from the first one on: of gateway, metadata member and storage node, then where each serves health
+/// and metrics.
+const PORTS: u16 = 6;
+/// What else is in the cluster's folder.
+const RESERVED: [&str; 6] =
+    ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
+
+/// `coffer found`
+#[derive(Debug, clap::Args)]
+pub(crate) struct FoundArgs {
+    /// Where everything is written
+    #[arg(long, default_value = "coffer-cluster")]
+    dir: PathBuf,
+    /// A machine: its name, and the host name or IP address the others reach it at. Each is a zone of its
+    /// own. With three or more any one may be lost
+    #[arg(
+        long = "machine",
+        value_name = "NAME=HOST",
+        required_unless_present_any = ["renew", "add"],
+        value_parser = parse_machine
+    )]
+    machines: Vec<Machine>,
+    /// Another host name or IP address that clients use for a gateway; every gateway's certificate gets it
+    #[arg(long = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of six ports that each machine uses: gateway, member and node, then health and metrics of
+    /// each. Default: 7420, and for a machine that is added the same as for the others
+    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS)))]
+    port: Option<u16>,
+    /// Let in only who has an invite (`coffer order invite`)
+    #[arg(long)]
+    by_invite: bool,
+    /// Make new certificates for all machines of the cluster in --dir, good for a year
+    ///
+    /// They are for the keys that the machines have, and are written into its folder `certificates`. Copied over
+    /// a machine's folder they count within seconds; nothing else is in them.
+    #[arg(long, conflicts_with_all = ["machines", "port", "by_invite", "add"])]
+    renew: bool,
+    /// With --renew: a machine that others reach at another host name or IP address from now on; the former one stays good
+    #[arg(long, value_name = "NAME=HOST", requires = "renew", value_parser = parse_machine)]
+    moved: Vec<Machine>,
+    /// Make the folder of one more machine for the cluster in --dir, with a storage node and a gateway
+    ///
+    /// Copy it there and start its servers, which then wait for `coffer node add`.
+    #[arg(
+        long,
+        value_name = "NAME=HOST",
+        conflicts_with_all = ["machines", "by_invite"],
+        value_parser = parse_machine
+    )]
+    add: Option<Machine>,
+    /// With --add: a metadata member as well, for `coffer member replace` or `coffer member add`
+    #[arg(long, requires = "add")]
+    member: bool,
+}
+
+#[derive(Clone, Debug)]
+struct Machine {
+    name: String,
+    host: String,
+}
+
+fn parse_machine(text: &str) -> Result<Machine, String> {
+    let (name, host) = text.split_once('=').ok_or("expected NAME=HOST, such as one=10.0.0.1")?;
+    let fits = |text: &str| {
+        !text.is_empty()
+            && !text.starts_with(['-', '.'])
+            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+    };
+    if !fits(name) || RESERVED.contains(&name) || name.len() > 63 {
+        return Err(format!(
+            "{name:?} cannot name a machine's folder: letters, digits, - and _ can"
+        ));
+    }
+    if !fits(host) && host.parse::<Ipv6Addr>().is_err() {
+        return Err(format!("{host:?} is neither a host name nor an IP address"));
+    }
+    Ok(Machine { name: name.to_owned(), host: host.to_owned() })
+}
+
+impl Machine {
+    /// `host:port` for others.
+    fn at(&self, port: u16) -> String {
+        match self.host.parse::<IpAddr>() {
+            Ok(address) => SocketAddr::new(address, port).to_string(),
+            Err(_) => format!("{}:{port}", self.host),
+        }
+    }
+
+    /// Where its servers listen: at its address, or, where only its name is known, at all it has.
+    fn listen(&self, port: u16) -> SocketAddr {
+        let all = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+        SocketAddr::new(self.host.parse().unwrap_or(all), port)
+    }
+}
+
+/// `coffer found`
+pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
+    match &args.add {
+        Some(machine) => newcomer::add(global, args, machine).await,
+        None if args.renew => certificates::renew(global, args),
+        None => found(global, args),
+    }
+}
+
+/// Makes the folders.
+fn found(global: &Global, args: &FoundArgs) -> Result<()> {
+    check(args)?;
+    let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));
+    let founder = Founder::new(dir)?;
+    let members = if args.machines.len() < MEMBERS { 1 } else { MEMBERS };
+    let (mut seats, mut nodes) = (Vec::new(), Vec::new());
+    for (number, machine) in args.machines.iter().enumerate() {
+        let home = dir.join(&machine.name);
+        create_private_dir(&home)?;
+        if number < members {
+            let (id, key) = coffer_metadata_raft::init(&volume(&home, Role::Metadata))?;
+            seats.push(Member { id, key, address: machine.at(port_of(Role::Metadata, port)) });
+        }
+        let (id, key) = coffer_storage_node::init(&volume(&home, Role::Storage))?;
+        nodes.push(StorageNode { id, key, zone: machine.name.clone(), weight: 1 });
+    }
+    let cluster = founder.sign(seats, nodes, !args.by_invite)?;
+    for (number, machine) in args.machines.iter().enumerate() {
+        let home = dir.join(&machine.name);
+        for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
+            let name = file.file_name().context("it has a name")?;
+            write_atomically(&home.join(name), &std::fs::read(&file)?, PRIVATE_FILE)?;
+        }
+        let mut roles = vec![Role::Storage, Role::Gateway];
+        if number < members {
+            roles.push(Role::Metadata);
+            let setup = home.join("metadata").join(OPAQUE_FILE);
+            write_atomically(&setup, &founder.opaque_setup, PRIVATE_FILE)?;
+        }
+        let site = Site {
+            machine,
+            home,
+            authority: &founder.authority,
+            port,
+            also: &args.also,
+            is_later: false,
+        };
+        for role in roles {
+            site.install(role, number == 0)?;
+        }
+        certificates::keep_all(dir, &machine.name, &site.home, &founder.authority)?;
+    }
+    let gateway = |machine: &Machine| machine.at(port_of(Role::Gateway, port));
+    let record = Record {
+        cluster: cluster.to_string(),
+        machines: args.machines.len(),
+        members,
+        port,
+        gateways: args.machines.iter().map(gateway).collect(),
+        also: args.also.clone(),
+        added: BTreeMap::new(),
+    };
+    record.save(dir)?;
+    if global.json {
+        let Record { cluster, machines, members, gateways, .. } = record;
+        output::json(&json!({
+            "cluster": cluster, "machines": machines, "members": members, "gateways": gateways,
+        }));
+    } else {
+        output::line(&next_steps(args, &record));
+    }
+    Ok(())
+}
+
+fn check(args: &FoundArgs) -> Result<()> {
+    let count = args.machines.len();
+    ensure!(
+        count >= 2,
+        "one machine is too few: content is always kept on two (`coffer dev` runs on one)"
+    );
+    ensure!(count <= MACHINES_MAX, "{count} machines are too many: {MACHINES_MAX} at most");
+    let names: BTreeSet<_> = args.machines.iter().map(|machine| &machine.name).collect();
+    let hosts: BTreeSet<_> = args.machines.iter().map(|machine| &machine.host).collect();
+    ensure!(names.len() == count && hosts.len() == count, "two machines have one name or host");
+    let taken = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
+    if taken || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
+        bail!("{} has a cluster already; choose another folder with --dir", args.dir.display());
+    }
+    Ok(())
+}
+
+fn next_steps(args: &FoundArgs, record: &Record) -> String {
+    let (dir, cluster) = (args.dir.display(), &record.cluster);
+    let with: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
+    let mut text = format!(
+        "cluster {cluster}\n\n\
+         Copy {dir}/<machine> to each machine, then remove it here: copied again later it would lose what the \
+         machine has by then. Run there, in that folder:\n  \
+         coffer metadata --config metadata/config.toml     on {}\n  \
+         coffer storage --config storage/config.toml\n  \
+         coffer gateway --config gateway/config.toml\n\n\
+         Then, from anywhere that has {dir}/ca.pem:\n  \
+         export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
+         coffer status\n\n\
+         Keep {dir}/secret to yourself: it is the administrator's key and the authority's. No server needs it.",
+        with.join(", "),
+        record.gateways.join(","),
+    );
+    if args.machines.len() < MEMBERS {
+        text += "\n\nWith two machines neither may be lost; with three any one may.";
+    }
+    text
+}

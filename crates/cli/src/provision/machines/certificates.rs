@@ -1,0 +1,246 @@
+//! The certificates of a cluster's machines, and how they are renewed. They are public: what makes them count is the
+//! key beside them on the machine, which stays there.
+//!
+//! ```text
+//! <dir>/certificates/<machine>/<role>/tls/ca.pem  certificate.pem
+//! ```
+//!
+//! Laid out like the folder of the machine, and with nothing in it that must not be copied there again. It is also how
+//! the administrator knows names and ids once the machine's own folder is gone from here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use anyhow::{Context, Result, bail, ensure};
+use coffer_model::descriptor::SignedDescriptor;
+use coffer_model::encoding::decode;
+use coffer_service::files::write_atomically;
+use coffer_service::tls::ca::renewal::Present;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
+use coffer_service::tls::process_id::ProcessId;
+use serde_json::json;
+
+use crate::provision::bootstrap::{Role, descriptor_file};
+use crate::provision::machines::FoundArgs;
+use crate::provision::machines::record::Record;
+use crate::ui::args::Global;
+use crate::ui::exit::Partial;
+use crate::ui::output;
+
+/// The folder of the certificates.
+pub(super) const FOLDER: &str = "certificates";
+/// Whoever runs a server has to be able to read it, whoever has copied it there.
+const PUBLIC_FILE: u32 = 0o644;
+
+/// Where the certificate of a server is kept.
+fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
+    dir.join(FOLDER).join(machine).join(role.name()).join("tls")
+}
+
+/// Keeps the certificates of a machine whose folder was made at `home`.
+pub(super) fn keep_all(dir: &Path, machine: &str, home: &Path, authority: &OneBoxCa) -> Result<()> {
+    for role in Role::ALL {
+        let path = home.join(role.name()).join("tls").join(CERTIFICATE_FILE);
+        if path.exists() {
+            keep(dir, machine, role, authority, &fs::read_to_string(path)?)?;
+        }
+    }
+    Ok(())
+}
+
+/// Keeps the certificate of a server.
+fn keep(
+    dir: &Path,
+    machine: &str,
+    role: Role,
+    authority: &OneBoxCa,
+    certificate_pem: &str,
+) -> Result<()> {
+    let folder = folder_of(dir, machine, role);
+    fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
+    for (file, pem) in [(CA_FILE, authority.certificate_pem()), (CERTIFICATE_FILE, certificate_pem)]
+    {
+        let path = folder.join(file);
+        write_atomically(&path, pem.as_bytes(), PUBLIC_FILE)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(())
+}
+
+/// The id of a server, by the certificate that is known here.
+pub(crate) fn calling_process(dir: &Path, machine: &str, role: Role) -> Option<ProcessId> {
+    let mut known = Known::default();
+    known.read(&dir.join(FOLDER).join(machine), machine);
+    known.read(&dir.join(machine), machine);
+    known.certificates.remove(&(machine.to_owned(), role.name())).map(|it| it.peer().clone())
+}
+
+/// The latest certificate of each server.
+#[derive(Default)]
+struct Known {
+    certificates: BTreeMap<(String, &'static str), Present>,
+    /// What is wrong with the others.
+    faults: Vec<String>,
+}
+
+impl Known {
+    /// All that are in the cluster's folder: a machine's own folder is there as well until it is removed, and the only
+    /// one where the former release founded the cluster.
+    fn find(dir: &Path) -> Result<Self> {
+        let mut known = Self::default();
+        for folder in [dir.join(FOLDER), dir.to_owned()] {
+            let entries = match fs::read_dir(&folder) {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                entries => entries.with_context(|| format!("cannot read {}", folder.display()))?,
+            };
+            for entry in entries {
+                let entry = entry?;
+                // A name with a dot in front is of a folder that was never finished.
+                if let Some(name) = entry.file_name().to_str().filter(|it| !it.starts_with('.')) {
+                    known.read(&entry.path(), name);
+                }
+            }
+        }
+        Ok(known)
+    }
+
+    /// Those in the folder of one machine.
+    fn read(&mut self, folder: &Path, machine: &str) {
+        for role in Role::ALL {
+            let path = folder.join(role.name()).join("tls").join(CERTIFICATE_FILE);
+            if !path.exists() {
+                continue;
+            }
+            let present = match Present::read(&path) {
+                Ok(present) if present.peer().role() == role.name() => present,
+                Ok(present) => {
+                    let whose = present.peer().role();
+                    self.faults.push(format!("{} is of a {whose} server", path.display()));
+                    continue;
+                }
+                Err(error) => {
+                    let error = anyhow::Error::from(error);
+                    self.faults.push(format!("{}: {}", path.display(), output::chain(&error)));
+                    continue;
+                }
+            };
+            let latest = self.certificates.entry((machine.to_owned(), role.name()));
+            let latest = latest.or_insert_with(|| present.clone());
+            if latest.validity().start_ms < present.validity().start_ms {
+                *latest = present;
+            }
+        }
+    }
+}
+
+/// `coffer found --renew`
+pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
+    let FoundArgs { dir, moved, also, .. } = args;
+    let mut record = Record::load(dir)?;
+    let secret = dir.join("secret");
+    let authority =
+        OneBoxCa::load(&secret).context("certificates are signed with the key there")?;
+    let Known { mut certificates, mut faults } = Known::find(dir)?;
+    for ((_, role), present) in &mut certificates {
+        if *role == Role::Gateway.name() {
+            also.iter().for_each(|host| present.add_host(host));
+        }
+    }
+    record.also.extend(
+        also.iter().filter(|host| !record.also.contains(host)).cloned().collect::<Vec<_>>(),
+    );
+    for machine in moved {
+        let of_machine = certificates.iter_mut().filter(|((name, _), _)| *name == machine.name);
+        let mut is_known = false;
+        for ((_, role), present) in of_machine {
+            is_known = true;
+            if *role == Role::Gateway.name() {
+                record.move_gateway(|host| present.is_for(host), machine);
+            }
+            present.add_host(&machine.host);
+        }
+        ensure!(is_known, "no certificate of a machine {} is in {}", machine.name, dir.display());
+    }
+    let mut until = None;
+    let mut renewed = BTreeMap::<&str, Vec<&str>>::new();
+    for ((machine, name), present) in &certificates {
+        let role = Role::ALL.into_iter().find(|role| role.name() == *name);
+        let role = role.context("only roles were looked for")?;
+        match authority.renew(present, LEAF_LIFE) {
+            Ok(pem) => keep(dir, machine, role, &authority, &pem)?,
+            Err(error) => {
+                let error = output::chain(&error.into());
+                faults.push(format!("{machine}, {name}: {error}"));
+                continue;
+            }
+        }
+        let kept = Present::read(&folder_of(dir, machine, role).join(CERTIFICATE_FILE))?;
+        until = until.max(Some(kept.validity().end_ms));
+        renewed.entry(machine).or_default().push(name);
+    }
+    if !moved.is_empty() || !also.is_empty() {
+        record.save(dir)?;
+    }
+    let known: BTreeSet<&str> = certificates.keys().map(|(machine, _)| machine.as_str()).collect();
+    let mut missing = founded_with(dir)?;
+    missing.retain(|name| !known.contains(name.as_str()));
+    for fault in &faults {
+        output::remark(&format!("not renewed: {fault}"));
+    }
+    let folder = dir.join(FOLDER);
+    for name in &missing {
+        output::remark(&format!(
+            "not renewed: machine {name}, of which no certificate is here. If it is in use, copy its \
+             <role>/tls/{CERTIFICATE_FILE} to {}/{name}/<role>/tls/, and renew again",
+            folder.display()
+        ));
+    }
+    let Some(until) = until else {
+        ensure!(faults.is_empty(), "no certificate was renewed; the reasons are named above");
+        bail!("no certificate of any machine is in {}", dir.display());
+    };
+    let authority_end = authority.end().map_or(until, unix_ms);
+    if global.json {
+        output::json(&json!({
+            "machines": renewed, "until_ms": until, "authority_until_ms": authority_end,
+            "missing": missing,
+        }));
+    } else {
+        let machines: Vec<_> = renewed.keys().copied().collect();
+        output::line(&next_steps(&folder, &machines, until));
+    }
+    if authority_end <= until {
+        output::remark(
+            "That is when the authority itself ends: make another one before, as docs/machines.md says.",
+        );
+    }
+    if faults.is_empty() { Ok(()) } else { Err(Partial.into()) }
+}
+
+/// The names of the machines that the cluster was founded with: each was a zone.
+fn founded_with(dir: &Path) -> Result<Vec<String>> {
+    let path = descriptor_file(dir);
+    let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    let signed: SignedDescriptor = decode("cluster descriptor", &bytes)?;
+    let (_, first) = signed.verify_first(None)?;
+    Ok(first.nodes.into_iter().map(|node| node.zone).collect())
+}
+
+fn next_steps(folder: &Path, machines: &[&str], until: u64) -> String {
+    format!(
+        "new certificates for {}, good until {}. Copy those of each machine over its folder:\n  \
+         scp -r {}/<machine>/* root@<its host>:/var/lib/coffer/\n\
+         Servers take them up within seconds; none has to be started again.",
+        machines.join(", "),
+        output::log_time_text(until),
+        folder.display(),
+    )
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,135 @@
+//! `coffer found --add`: the folder of a machine that comes to a cluster that is there, or takes the place of one
+//! that is lost. Its servers wait until `coffer node add` and `coffer member add` or `replace` have taken them in.
+
+use std::path::Path;
+
+use anyhow::{Context, Result, bail, ensure};
+use coffer_client::Administration;
+use coffer_client::transport::pinning::StateDir;
+use coffer_model::encoding::encode;
+use coffer_model::signing::PublicKey;
+use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use coffer_service::tls::ca::OneBoxCa;
+use serde_json::json;
+use zeroize::Zeroizing;
+
+use crate::command::admin::endpoint;
+use crate::provision::bootstrap::{
+    LAYOUT_FILE, OPAQUE_FILE, Role, authority_file, descriptor_file,
+};
+use crate::provision::machines::folder::{SUCCESSORS_FILE, Site, port_of, volume};
+use crate::provision::machines::record::{Added, Record, Seat};
+use crate::provision::machines::{FoundArgs, Machine, certificates};
+use crate::ui::args::Global;
+use crate::ui::output;
+
+/// Makes the folder. It is whole or not there.
+pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) -> Result<()> {
+    let (dir, name) = (args.dir.as_path(), &machine.name);
+    let mut record = Record::load(dir)?;
+    let home = dir.join(name);
+    let taken = [home.clone(), dir.join(certificates::FOLDER).join(name)];
+    if let Some(taken) = taken.iter().find(|path| path.exists()) {
+        bail!(
+            "{} is there already, and of another machine: give the new one a name of its own, also where it \
+             takes the place of a lost one",
+            taken.display()
+        );
+    }
+    let secret = dir.join("secret");
+    let authority =
+        OneBoxCa::load(&secret).context("certificates are signed with the key there")?;
+    let endpoint = endpoint(global, Some(dir))?;
+    let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
+    ensure!(
+        cluster.cluster().to_string() == record.cluster,
+        "the server is of cluster {}, and {} of cluster {}",
+        cluster.cluster(),
+        dir.display(),
+        record.cluster
+    );
+
+    let staged = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
+    let port = args.port.unwrap_or(record.port);
+    let mut also = record.also.clone();
+    also.extend(args.also.iter().cloned());
+    let site = Site {
+        machine,
+        home: staged.path().to_owned(),
+        authority: &authority,
+        port,
+        also: &also,
+        is_later: true,
+    };
+    let seat = |id: String, key: PublicKey, role| Seat {
+        id,
+        public_key: hex::encode(key.as_bytes()),
+        address: machine.at(port_of(role, port)),
+    };
+    for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
+        copy_into(&site.home, &file)?;
+    }
+    let successors = cluster.successors();
+    let encoded = encode(&successors.to_vec());
+    write_atomically(&site.home.join(SUCCESSORS_FILE), &encoded, PRIVATE_FILE)?;
+    let data = volume(&site.home, Role::Storage);
+    let (id, key) = coffer_storage_node::init(&data)?;
+    coffer_storage_node::install_descriptors(&data, successors)?;
+    let node = seat(id.to_string(), key, Role::Storage);
+    let mut roles = vec![Role::Storage, Role::Gateway];
+    let mut member = None;
+    if args.member {
+        let (id, key) = coffer_metadata_raft::init(&volume(&site.home, Role::Metadata))?;
+        member = Some(seat(id.to_string(), key, Role::Metadata));
+        copy_into(&site.home.join(Role::Metadata.name()), &secret.join(OPAQUE_FILE))?;
+        roles.push(Role::Metadata);
+    }
+    for role in roles {
+        site.install(role, false)?;
+    }
+    // From here on the folder is there.
+    std::fs::rename(staged.keep(), &home)
+        .with_context(|| format!("cannot make {}", home.display()))?;
+    certificates::keep_all(dir, name, &home, &authority)?;
+    let gateway = machine.at(port_of(Role::Gateway, port));
+    if !record.gateways.is_empty() && !record.gateways.contains(&gateway) {
+        record.gateways.push(gateway);
+    }
+    let added = Added { node, member };
+    record.added.insert(name.clone(), added.clone());
+    record.save(dir)?;
+    if global.json {
+        let folder = home.display().to_string();
+        output::json(&json!({ "folder": folder, "node": added.node, "member": added.member }));
+    } else {
+        output::line(&next_steps(dir, machine, args.member));
+    }
+    Ok(())
+}
+
+fn copy_into(folder: &Path, file: &Path) -> Result<()> {
+    let name = file.file_name().context("it has a name")?;
+    let bytes = Zeroizing::new(
+        std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?,
+    );
+    Ok(write_atomically(&folder.join(name), &bytes, PRIVATE_FILE)?)
+}
+
+fn next_steps(dir: &Path, machine: &Machine, with_member: bool) -> String {
+    let (dir, Machine { name, host }) = (dir.display(), machine);
+    let mut text = format!(
+        "Copy the folder to the new machine, and start its servers there as on the others:\n  \
+         scp -r {dir}/{name} root@{host}:/var/lib/coffer\n\n\
+         They wait until they are taken in:\n  \
+         coffer node add {name} --dir {dir}"
+    );
+    if with_member {
+        text += &format!(
+            "\n  coffer member add {name} --dir {dir}     or, in the place of a lost one:\n  \
+             coffer member replace <lost machine> {name} --dir {dir}"
+        );
+    }
+    text + &format!(
+        "\n\nThen remove {dir}/{name}: copied again it would lose what the machine has."
+    )
+}

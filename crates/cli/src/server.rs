@@ -1,0 +1,5 @@
+//! Runs server roles: one per process, or a whole development cluster.
+
+pub(crate) mod dev;
+pub(crate) mod roles;
+pub(crate) mod supervisor;

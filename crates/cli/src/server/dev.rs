@@ -1,0 +1,402 @@
+//! `coffer dev`: a whole cluster on this machine, in one process or each part in its own.
+//!
+//! It founds the cluster, starts the parts, and watches them. It holds no state that a restart would
+//! miss: everything is in the folder. A part that ends is started again, unless told otherwise.
+
+mod certificates;
+mod monitor;
+
+use std::collections::BTreeSet;
+use std::fs::{File, TryLockError};
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, Result, bail};
+use coffer_discovery::{Announcement, Announcing, Reach, announce as announce_cluster};
+use coffer_proto::v1::GetStatusRequest;
+use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_service::grpc::channel::{ChannelOptions, connect_lazy};
+use coffer_service::observe::telemetry;
+use coffer_service::process::health::is_ready;
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::{client_config_without_certificate, read_certificates};
+use rustix::process::Signal;
+use tokio::sync::mpsc;
+
+use crate::provision::bootstrap::{
+    Founded, Process, Role, Size, authority_file, load, load_or_found,
+};
+use crate::server::roles::LogArgs;
+use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
+
+/// How long a new cluster may take until it serves.
+const READY_WITHIN: Duration = Duration::from_secs(60);
+/// How often the list of processes is looked at.
+const LIST_EVERY: Duration = Duration::from_secs(1);
+/// How long a process may take to end that was told to.
+const END_WITHIN: Duration = Duration::from_secs(60);
+
+/// `coffer dev`
+#[derive(Debug, clap::Args)]
+pub(crate) struct DevArgs {
+    /// Where the cluster keeps everything
+    #[arg(long, default_value = "coffer-dev")]
+    dir: PathBuf,
+    /// Where clients connect; port 0 picks a free one. Counts when the cluster is made, later the
+    /// cluster keeps its address
+    #[arg(long, default_value = "127.0.0.1:7420")]
+    listen: SocketAddr,
+    /// Give each part a process of its own, which can be killed and traced by itself; they end with
+    /// this one
+    #[arg(long)]
+    processes: bool,
+    /// Seconds after which a part that ended is started again; 0 leaves it
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
+    restart_after: u64,
+    /// Write what Prometheus and Grafana need to show the cluster into its folder, and print the two commands
+    #[arg(long)]
+    monitor: bool,
+    #[command(flatten)]
+    logging: LogArgs,
+}
+
+/// Runs the cluster until SIGINT or SIGTERM.
+#[allow(clippy::print_stdout)]
+pub(crate) async fn run(args: DevArgs) -> Result<()> {
+    let shutdown = Shutdown::new();
+    shutdown.listen_for_signals().context("cannot listen for signals")?;
+    std::fs::create_dir_all(&args.dir)
+        .with_context(|| format!("cannot create {}", args.dir.display()))?;
+    let dir = args.dir.canonicalize()?;
+    let _lock = lock(&dir)?;
+    let size = Size { members: 3, nodes: 3, gateway: args.listen };
+    let founded = load_or_found(&dir, size)?;
+    let kind = if args.processes { Kind::processes()? } else { Kind::Threads };
+    let starter = Starter { kind, dir: dir.clone(), logging: args.logging };
+    if !args.processes {
+        // What belongs to no part, and what libraries' own threads say.
+        log_to(&dir, &starter.logging.log)?;
+    }
+
+    let renew_at = certificates::renew_due(&dir, SystemTime::now())?;
+    println!("cluster {}", founded.cluster);
+    let mut running = start_all(&starter, &founded).await?;
+    let served = tokio::select! {
+        () = shutdown.cancelled() => None,
+        ready = wait_until_ready(&dir, &founded, &mut running) => Some(ready),
+    };
+    match served {
+        Some(Ok(took)) => {
+            let commands = args.monitor.then(|| monitor::write(&dir, &founded)).transpose();
+            match commands {
+                Ok(commands) => announce(&dir, &founded, took, commands),
+                Err(error) => {
+                    stop_all(running).await;
+                    return Err(error);
+                }
+            }
+        }
+        Some(Err(error)) => {
+            stop_all(running).await;
+            return Err(error);
+        }
+        None => {}
+    }
+    let _announcing = announced(&founded);
+    let running = watch(&starter, running, args.restart_after, renew_at, &shutdown).await?;
+    println!("stopping");
+    stop_all(running).await;
+    println!("stopped; `coffer dev --dir {}` starts it again with everything", args.dir.display());
+    Ok(())
+}
+
+/// Keeps another `coffer dev` out of the folder until it is dropped.
+fn lock(dir: &Path) -> Result<File> {
+    let path = dir.join("lock");
+    let file = File::options().create(true).truncate(false).write(true).open(&path);
+    let file = file.with_context(|| format!("cannot write {}", path.display()))?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::WouldBlock) => bail!(
+            "another `coffer dev` already runs in {}: use its cluster, stop it with Ctrl-C, or choose another folder with --dir",
+            dir.display()
+        ),
+        Err(TryLockError::Error(error)) => {
+            Err(error).with_context(|| format!("cannot lock {}", path.display()))
+        }
+    }
+}
+
+/// Announces the cluster to this machine, so that `coffer login` finds it. It goes on without that.
+fn announced(founded: &Founded) -> Option<Announcing> {
+    let gateway = founded.gateway().filter(|gateway| gateway.ip().is_loopback())?;
+    let cluster = founded.cluster.to_string().parse().ok()?;
+    let what = Announcement { cluster, at: gateway.to_string(), server_name: None };
+    let announcing = announce_cluster(&what, &Reach::Everywhere);
+    announcing.inspect_err(|error| tracing::debug!(%error, "the cluster is not announced")).ok()
+}
+
+/// A cluster for as long as a command runs, without restarts.
+pub(crate) struct Temporary {
+    pub(crate) founded: Founded,
+    starter: Starter,
+    running: Vec<Running>,
+}
+
+impl Temporary {
+    /// Founds and starts a cluster in `dir` and waits until it serves.
+    pub(crate) async fn start(dir: &Path) -> Result<Self> {
+        let gateway = SocketAddr::from(([127, 0, 0, 1], 0));
+        let founded = load_or_found(dir, Size { members: 3, nodes: 3, gateway })?;
+        let starter = Starter {
+            kind: Kind::processes()?,
+            dir: dir.to_owned(),
+            logging: LogArgs::of_environment(),
+        };
+        let mut running = start_all(&starter, &founded).await?;
+        if let Err(error) = wait_until_ready(dir, &founded, &mut running).await {
+            stop_all(running).await;
+            return Err(error);
+        }
+        Ok(Self { founded, starter, running })
+    }
+
+    /// Sends one process a signal that ends it, and waits until it is gone.
+    pub(crate) async fn end(&mut self, name: &str, signal: Signal) -> Result<()> {
+        let at = self.running.iter().position(|it| it.process.name == name);
+        let mut ending = self.running.swap_remove(at.with_context(|| format!("no {name} runs"))?);
+        ending.signal(signal);
+        let ended = tokio::time::timeout(END_WITHIN, ending.ended()).await;
+        ended.map(drop).with_context(|| format!("{name} did not end"))
+    }
+
+    /// Starts one process that has ended; on an empty volume it asks for its place, as the policy says.
+    pub(crate) fn start_again(&mut self, name: &str) -> Result<()> {
+        let listed = load(&self.starter.dir)?.processes;
+        let process = listed.iter().find(|process| process.name == name);
+        let process = process.with_context(|| format!("there is no {name}"))?;
+        self.running.push(self.starter.start(process)?);
+        self.founded = load(&self.starter.dir)?;
+        Ok(())
+    }
+
+    /// Where the cluster keeps everything.
+    pub(crate) fn dir(&self) -> &Path {
+        &self.starter.dir
+    }
+
+    /// Its processes, by role and id.
+    pub(crate) fn roles(&self) -> Vec<(Role, u32)> {
+        let with_role = |running: &Running| Some((running.process.role, running.pid()?));
+        self.running.iter().filter_map(with_role).collect()
+    }
+
+    /// Its processes, by name and id.
+    pub(crate) fn processes(&self) -> Vec<(String, u32)> {
+        let named = |running: &Running| Some((running.process.name.clone(), running.pid()?));
+        self.running.iter().filter_map(named).collect()
+    }
+
+    pub(crate) async fn stop(self) {
+        stop_all(self.running).await;
+    }
+}
+
+/// Starts every part, or none.
+async fn start_all(starter: &Starter, founded: &Founded) -> Result<Vec<Running>> {
+    let mut running = Vec::with_capacity(founded.processes.len());
+    for process in &founded.processes {
+        match starter.start(process) {
+            Ok(part) => running.push(part),
+            Err(error) => {
+                stop_all(running).await;
+                return Err(error);
+            }
+        }
+    }
+    Ok(running)
+}
+
+/// Logs of this process itself go to the cluster's folder: the terminal is for the person at it.
+fn log_to(dir: &Path, filter: &str) -> Result<()> {
+    let path = dir.join("log");
+    let log = File::options()
+        .create(true)
+        .append(true)
+        .open(&path)
+        .with_context(|| format!("cannot write {}", path.display()))?;
+    Ok(telemetry::init_to(log, filter)?)
+}
+
+/// Waits until a leader serves and every storage node has reported.
+async fn wait_until_ready(
+    dir: &Path,
+    founded: &Founded,
+    running: &mut [Running],
+) -> Result<Duration> {
+    let began = Instant::now();
+    let gateway = founded.gateway().context("the cluster has no gateway")?;
+    let authority = read_certificates(&authority_file(dir))?;
+    let tls = std::sync::Arc::new(client_config_without_certificate(&authority)?);
+    let options = ChannelOptions {
+        request_timeout: Some(Duration::from_secs(5)),
+        ..ChannelOptions::standard()
+    };
+    let channel = connect_lazy(&gateway.to_string(), &gateway.ip().to_string(), tls, &options)?;
+    let wanted = founded.processes.iter().filter(|it| it.role == Role::Storage).count();
+    loop {
+        for running in running.iter_mut() {
+            let Ok(how) = tokio::time::timeout(Duration::ZERO, running.ended()).await else {
+                continue;
+            };
+            let name = &running.process.name;
+            let log = log_of(dir, name);
+            let tail = std::fs::read_to_string(&log).unwrap_or_default();
+            let last = tail.lines().last().unwrap_or("its log is empty").to_owned();
+            bail!("{name} did not start ({how}): {last}\nits log is {}", log.display());
+        }
+        let answer =
+            ClusterServiceClient::new(channel.clone()).get_status(GetStatusRequest {}).await;
+        let told = match answer {
+            Ok(answer) => {
+                let status = answer.into_inner();
+                let here = status.nodes.iter().filter(|node| node.reachable).count();
+                let led = status.members.iter().any(|member| member.leader);
+                if led && here == wanted && is_ready(channel.clone()).await.unwrap_or(false) {
+                    return Ok(began.elapsed());
+                }
+                format!("{here} of {wanted} storage nodes have reported")
+            }
+            Err(status) => status.message().to_owned(),
+        };
+        if began.elapsed() > READY_WITHIN {
+            bail!(
+                "the cluster does not serve after {} s: {told}; the logs are in {}",
+                READY_WITHIN.as_secs(),
+                dir.display()
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[allow(clippy::print_stdout)]
+fn announce(dir: &Path, founded: &Founded, took: Duration, monitoring: Option<[String; 2]>) {
+    let Some(gateway) = founded.gateway() else { return };
+    let authority = authority_file(dir);
+    println!("ready after {:.1} s", took.as_secs_f64());
+    println!("  address      {gateway}");
+    println!("  certificate  {}", authority.display());
+    println!("  logs         {}/<part>/log", dir.display());
+    println!();
+    println!("try this in another terminal:");
+    println!("  export COFFER_SERVER={gateway} COFFER_CA={}", authority.display());
+    println!("  coffer register alice");
+    println!("  coffer put README.md /alice/README.md");
+    println!();
+    if let Some([prometheus, grafana]) = monitoring {
+        println!("to watch it, each in a terminal of its own:");
+        println!("  {prometheus}");
+        println!("  {grafana}");
+        println!("then open http://127.0.0.1:3000/d/coffer-overview (admin, admin)");
+        println!();
+    }
+    println!("Ctrl-C stops the cluster.");
+}
+
+/// Starts again what dies, until shutdown; gives back what runs then.
+#[allow(clippy::print_stdout)]
+async fn watch(
+    starter: &Starter,
+    running: Vec<Running>,
+    restart_after: u64,
+    mut renew_at: SystemTime,
+    shutdown: &Shutdown,
+) -> Result<Vec<Running>> {
+    // Each part has a task that waits for it and says when it is gone.
+    let (gone, mut news) = mpsc::channel::<(Process, String)>(16);
+    let mut alive: Vec<Watched> =
+        running.into_iter().map(|running| Watched::new(running, gone.clone())).collect();
+    let mut known: BTreeSet<String> = alive.iter().map(|it| it.process.name.clone()).collect();
+    let mut look = tokio::time::interval(LIST_EVERY);
+    loop {
+        let (process, how) = tokio::select! {
+            () = shutdown.cancelled() => break,
+            Some(news) = news.recv() => news,
+            _ = look.tick() => {
+                let now = SystemTime::now();
+                if renew_at <= now {
+                    renew_at = certificates::renew_due(&starter.dir, now)?;
+                }
+                // `coffer node` and `coffer member` change the list.
+                let listed = load(&starter.dir)?.processes;
+                for process in listed.iter().filter(|process| !known.contains(&process.name)) {
+                    println!("{} is new", process.name);
+                    alive.push(Watched::new(starter.start(process)?, gone.clone()));
+                }
+                known.extend(listed.iter().map(|process| process.name.clone()));
+                let is_listed = |watched: &Watched| {
+                    listed.iter().any(|process| process.name == watched.process.name)
+                };
+                let (kept, taken_out): (Vec<_>, Vec<_>) = alive.into_iter().partition(is_listed);
+                alive = kept;
+                let mut stopping = Vec::new();
+                for watched in taken_out {
+                    println!("{} is taken out", watched.process.name);
+                    stopping.extend(watched.release().await);
+                }
+                stop_all(stopping).await;
+                continue;
+            }
+        };
+        println!("{} is gone: {how}", process.name);
+        alive.retain(|watched| watched.process.name != process.name);
+        if restart_after > 0 {
+            tokio::select! {
+                () = shutdown.cancelled() => break,
+                () = tokio::time::sleep(Duration::from_secs(restart_after)) => {}
+            }
+            let listed = load(&starter.dir)?.processes;
+            if listed.iter().any(|listed| listed.name == process.name) {
+                println!("{} is started again", process.name);
+                alive.push(Watched::new(starter.start(&process)?, gone.clone()));
+            }
+        }
+    }
+    let mut left = Vec::new();
+    for watched in alive {
+        left.extend(watched.release().await);
+    }
+    Ok(left)
+}
+
+/// A part somebody waits for.
+struct Watched {
+    process: Process,
+    release: tokio::sync::oneshot::Sender<()>,
+    waiting: tokio::task::JoinHandle<Option<Running>>,
+}
+
+impl Watched {
+    fn new(mut running: Running, gone: mpsc::Sender<(Process, String)>) -> Self {
+        let (release, released) = tokio::sync::oneshot::channel();
+        let process = running.process.clone();
+        let waiting = tokio::spawn(async move {
+            let how = tokio::select! {
+                _ = released => return Some(running),
+                how = running.ended() => how,
+            };
+            // The receiver is there until shutdown; after that nobody needs to know.
+            let _ = gone.send((running.process, how)).await;
+            None
+        });
+        Self { process, release, waiting }
+    }
+
+    async fn release(self) -> Option<Running> {
+        // An error means that the process is gone already.
+        let _ = self.release.send(());
+        self.waiting.await.ok().flatten()
+    }
+}

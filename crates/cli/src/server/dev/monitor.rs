@@ -1,0 +1,71 @@
+//! `coffer dev --monitor`: what Prometheus and Grafana need to show this cluster, in its folder.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context, Result};
+use coffer_service::files::write_atomically;
+
+use crate::provision::bootstrap::Founded;
+
+const FOLDER: &str = "monitoring";
+/// Anybody may read them.
+const MODE: u32 = 0o644;
+const RULES: &str = include_str!("../../../../deploy/helm/coffer/monitoring/rules.yaml");
+const BOARDS: [(&str, &str); 4] = [
+    ("overview", include_str!("../../../../deploy/helm/coffer/monitoring/boards/overview.json")),
+    ("raft", include_str!("../../../../deploy/helm/coffer/monitoring/boards/raft.json")),
+    ("security", include_str!("../../../../deploy/helm/coffer/monitoring/boards/security.json")),
+    ("storage", include_str!("../../../../deploy/helm/coffer/monitoring/boards/storage.json")),
+];
+
+/// Writes the files, and gives the two commands that show the cluster.
+pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
+    let folder = dir.join(FOLDER);
+    let boards = folder.join("boards");
+    let targets = founded.processes.iter().filter_map(|process| process.health);
+    let targets: Vec<String> = targets.map(|address| format!("\"{address}\"")).collect();
+    let prometheus = format!(
+        "global: {{scrape_interval: 5s, evaluation_interval: 5s}}\nrule_files: [rules.yaml]\nscrape_configs:\n  - \
+         job_name: coffer\n    static_configs:\n      - targets: [{}]\n",
+        targets.join(", ")
+    );
+    let source = "apiVersion: 1\ndatasources:\n  - {name: Prometheus, type: prometheus, access: proxy, url: \
+                  \"http://127.0.0.1:9090\", isDefault: true}\n";
+    // A path is text in YAML as it is in JSON.
+    let path = serde_json::to_string(&boards.display().to_string())?;
+    let provider = format!(
+        "apiVersion: 1\nproviders:\n  - {{name: Coffer, folder: Coffer, options: {{path: {path}}}}}\n"
+    );
+    let mut files = vec![
+        ("prometheus.yml".to_owned(), prometheus.as_str()),
+        ("rules.yaml".to_owned(), RULES),
+        ("grafana/datasources/coffer.yaml".to_owned(), source),
+        ("grafana/dashboards/coffer.yaml".to_owned(), &provider),
+    ];
+    files.extend(BOARDS.map(|(name, board)| (format!("boards/{name}.json"), board)));
+    for (name, text) in files {
+        let path = folder.join(name);
+        let parent = path.parent().unwrap_or(&folder);
+        fs::create_dir_all(parent).with_context(|| format!("cannot make {}", parent.display()))?;
+        write_atomically(&path, text.as_bytes(), MODE)
+            .with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    let folder = shell_word(&folder);
+    Ok([
+        format!(
+            "prometheus --web.listen-address=127.0.0.1:9090 --config.file={folder}/prometheus.yml \
+             --storage.tsdb.path={folder}/data"
+        ),
+        format!(
+            "GF_PATHS_PROVISIONING={folder}/grafana grafana server --homepath /usr/share/grafana"
+        ),
+    ])
+}
+
+/// A path as a shell reads it as one word.
+fn shell_word(path: &Path) -> String {
+    let text = path.display().to_string();
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+".contains(letter);
+    if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
+}

@@ -1,0 +1,235 @@
+//! Exit codes: stable, and listed in `coffer --help`.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use coffer_authority::EnrolError;
+use coffer_client::ClientError;
+use coffer_model::proposal::ProposalError;
+use coffer_operator::PrepareError;
+use coffer_service::config::ConfigError;
+use coffer_service::tls::TlsError;
+use coffer_service::tls::identity::IdentityError;
+use serde_json::{Value, json};
+
+use crate::ui::output;
+
+/// Something of this machine failed.
+const LOCAL: u8 = 13;
+/// An answer failed verification.
+const UNVERIFIED: u8 = 10;
+
+/// Whether the command has reported a failed verification. That outranks any other failure, which may be its consequence.
+static REPORTED_UNVERIFIED: AtomicBool = AtomicBool::new(false);
+
+/// What each exit code is called in JSON; the first is that of success.
+const NAMES: [&str; 19] = [
+    "done",
+    "other",
+    "usage",
+    "not_found",
+    "exists",
+    "changed_meanwhile",
+    "not_allowed",
+    "wrong_password",
+    "not_logged_in",
+    "unreachable",
+    "unverified",
+    "invalid",
+    "wrong_kind",
+    "local",
+    "partial",
+    "unwell",
+    "signatures_missing",
+    "configuration",
+    "volume",
+];
+
+/// Records the exit code of an error that was printed.
+pub(crate) fn reported(number: u8) {
+    REPORTED_UNVERIFIED.fetch_or(number == UNVERIFIED, Ordering::Relaxed);
+}
+
+/// Prints the error that ends the command, and returns the exit code.
+pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
+    output::report(error);
+    if number_of(error) != UNVERIFIED && REPORTED_UNVERIFIED.load(Ordering::Relaxed) {
+        return fail(&Unverified.into());
+    }
+    ExitCode::from(number_of(error))
+}
+
+/// An error for programs: what kind it is of, its exit code, and what people are told.
+pub(crate) fn json(number: u8, message: &str) -> Value {
+    let name = NAMES.get(usize::from(number)).copied().unwrap_or("other");
+    json!({ "error": name, "exit_code": number, "message": message })
+}
+
+/// Anything that is no error of the engine, and none of this machine, is 1.
+pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
+    if let Some(Unverified) = error.downcast_ref() {
+        return UNVERIFIED;
+    }
+    if let Some(Partial) = error.downcast_ref() {
+        return 14;
+    }
+    if let Some(Unwell) = error.downcast_ref() {
+        return 15;
+    }
+    if let Some(Waits { .. }) = error.downcast_ref() {
+        return 16;
+    }
+    if error.chain().any(is_of_the_configuration) {
+        return 17;
+    }
+    if error.chain().any(is_of_the_volume) {
+        return 18;
+    }
+    match error.downcast_ref::<ClientError>() {
+        Some(error) => number(error),
+        None if error.chain().any(|cause| cause.is::<std::io::Error>()) => LOCAL,
+        None => 1,
+    }
+}
+
+/// Whether another start on this volume would end as this one did.
+fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
+    use coffer_metadata_raft::{MemberError, StoreError};
+    let is_of_store = |error: &StoreError| {
+        matches!(
+            error,
+            StoreError::Open { .. }
+                | StoreError::Foreign { .. }
+                | StoreError::Shortened { .. }
+                | StoreError::Read { .. }
+                | StoreError::Damaged(_)
+        )
+    };
+    // What another error shows as itself is not a cause of it.
+    let is_of_member = |error: &MemberError| match error {
+        MemberError::Store(error) => is_of_store(error),
+        MemberError::Identity(_) | MemberError::StoreLost { .. } | MemberError::OtherLog { .. } => {
+            true
+        }
+        _ => false,
+    };
+    cause.is::<IdentityError>()
+        || matches!(cause.downcast_ref(), Some(EnrolError::Refused { .. }))
+        || matches!(cause.downcast_ref(), Some(coffer_storage_node::Error::Damaged(_)))
+        || cause.downcast_ref().is_some_and(is_of_member)
+}
+
+/// Whether a configuration, or a file that it names, cannot be used.
+fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
+    use coffer_gateway::Error as Gateway;
+    use coffer_metadata_raft::{GroupError, MemberError};
+    use coffer_storage_node::Error as Storage;
+    let is_records = |error: &GroupError| {
+        matches!(
+            error,
+            GroupError::Read { .. }
+                | GroupError::Malformed { .. }
+                | GroupError::Descriptor { .. }
+                | GroupError::Layout { .. }
+        )
+    };
+    let is_of_member = |error: &MemberError| match error {
+        MemberError::Group(error) => is_records(error),
+        MemberError::Tls(_) | MemberError::Setup(_) | MemberError::Certificate { .. } => true,
+        _ => false,
+    };
+    cause.is::<ConfigError>()
+        || cause.is::<TlsError>()
+        || matches!(cause.downcast_ref(), Some(PrepareError::Refused(_)))
+        || cause.downcast_ref().is_some_and(is_of_member)
+        || matches!(
+            cause.downcast_ref(),
+            Some(Storage::ReadDescriptor { .. } | Storage::Malformed(_) | Storage::Descriptor(_))
+        )
+        || matches!(
+            cause.downcast_ref(),
+            Some(Gateway::ReadDescriptor { .. } | Gateway::Malformed(_) | Gateway::Descriptor(_))
+        )
+}
+
+/// Some of many files failed; each was named already.
+#[derive(Debug, thiserror::Error)]
+#[error("some items were not processed; they are listed above")]
+pub(crate) struct Partial;
+
+/// Some items failed verification; each was named already.
+#[derive(Debug, thiserror::Error)]
+#[error("the result is incomplete: the items named above failed verification")]
+struct Unverified;
+
+/// `doctor` found something.
+#[derive(Debug, thiserror::Error)]
+#[error("something is wrong; it is named above")]
+pub(crate) struct Unwell;
+
+/// Signed, and not carried out: it needs other administrators, or was only to be signed.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "signed by {signed} of {quorum} administrators; nothing has changed yet. Next: `{}`", self.next()
+)]
+pub(crate) struct Waits {
+    pub(crate) signed: usize,
+    pub(crate) quorum: u8,
+    pub(crate) file: PathBuf,
+}
+
+impl Waits {
+    fn next(&self) -> String {
+        let file = self.file.display();
+        if self.signed < usize::from(self.quorum) {
+            format!(
+                "coffer admin sign {file}` by another administrator, then `coffer admin submit {file}"
+            )
+        } else {
+            format!("coffer admin submit {file}")
+        }
+    }
+}
+
+pub(crate) fn number(error: &ClientError) -> u8 {
+    use ClientError as E;
+    match error {
+        E::NotFound { .. } | E::UnknownUser { .. } => 3,
+        E::Exists { .. } | E::NameTaken { .. } => 4,
+        E::Conflict { .. }
+        | E::SourceChanged { .. }
+        | E::Proposal(ProposalError::Stale { .. } | ProposalError::InForce) => 5,
+        E::Denied { .. }
+        | E::CrossHome { .. }
+        | E::InviteRequired
+        | E::QuotaExceeded { .. }
+        | E::Proposal(
+            ProposalError::NotAnAdministrator { .. }
+            | ProposalError::SignedAlready { .. }
+            | ProposalError::TooFew { .. },
+        ) => 6,
+        E::WrongPassword | E::WrongRecoveryCode => 7,
+        E::NotLoggedIn | E::SessionExpired => 8,
+        E::Unavailable { .. }
+        | E::TooManyAttempts
+        | E::Connect { .. }
+        | E::NotDurable { .. }
+        | E::DataMissing { .. } => 9,
+        _ if error.is_verification_failure() => UNVERIFIED,
+        E::Proposal(_)
+        | E::InvalidName { .. }
+        | E::Invalid { .. }
+        | E::InvalidArgument { .. }
+        | E::InvalidPassword { .. }
+        | E::IntoItself { .. }
+        | E::TooDeep { .. } => 11,
+        E::IsADirectory { .. }
+        | E::IsAHome { .. }
+        | E::NotADirectory { .. }
+        | E::NotAFile { .. }
+        | E::NotEmpty { .. } => 12,
+        E::Local { .. } | E::UnsafeSessionFile { .. } | E::Clock { .. } => LOCAL,
+        _ => 1,
+    }
+}

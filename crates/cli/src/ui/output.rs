@@ -1,0 +1,398 @@
+//! What commands print: text for people, JSON for programs.
+
+#![allow(clippy::print_stdout, clippy::print_stderr)]
+
+use std::collections::BTreeMap;
+use std::fmt::{Display, Write as _};
+use std::io::{self, BufRead as _, Read as _, Write as _};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, UNIX_EPOCH};
+
+use anyhow::{Context, Result};
+use clap::CommandFactory;
+use coffer_client::{ClientError, EntryInfo, How, Note, Stat, Traffic, VersionInfo, Ways};
+use coffer_model::id::PrincipalId;
+use coffer_model::name::UserName;
+use coffer_model::object::Kind;
+use coffer_model::text;
+use coffer_model::time::utc_text;
+use serde_json::{Value, json};
+
+use crate::examples::with_examples;
+use crate::ui::args::Cli;
+use crate::ui::exit;
+
+/// The longest answer to a question that is read.
+const ANSWER_BYTES_MAX: u64 = 64;
+
+/// Says something about a file that is no failure.
+pub(crate) fn note_file(path: &str, note: Note) {
+    if !is_for_programs() {
+        eprintln!("{}: {note}", text::one_line(path));
+        return;
+    }
+    let kind = match note {
+        Note::PassedOver => "passed_over",
+        Note::ChangedMeanwhile => "changed_meanwhile",
+    };
+    json_remark(&json!({ "note": kind, "path": path, "message": note.to_string() }));
+}
+
+/// An error with its causes, on one line.
+pub(crate) fn chain(error: &anyhow::Error) -> String {
+    error.chain().map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// Whether a program reads what is printed.
+static FOR_PROGRAMS: AtomicBool = AtomicBool::new(false);
+
+/// From now on errors are JSON.
+pub(crate) fn for_programs() {
+    FOR_PROGRAMS.store(true, Ordering::Relaxed);
+}
+
+/// Whether errors are JSON.
+pub(crate) fn is_for_programs() -> bool {
+    FOR_PROGRAMS.load(Ordering::Relaxed)
+}
+
+/// Tells why the command, or one of several things that it did, failed.
+pub(crate) fn report(error: &anyhow::Error) {
+    let text = chain(error);
+    // The names in an error of the engine may have lines of their own.
+    let text = if error.is::<ClientError>() { text::one_line(&text) } else { text.into() };
+    report_as(exit::number_of(error), &text);
+}
+
+/// The same, of an error that is known by its exit code.
+pub(crate) fn report_as(number: u8, message: &str) {
+    exit::reported(number);
+    if is_for_programs() {
+        json_remark(&exit::json(number, message));
+    } else {
+        eprintln!("coffer: {}", text::lines(message));
+    }
+}
+
+/// Names one of many files that failed.
+pub(crate) fn report_file(path: &str, error: &ClientError) {
+    exit::reported(exit::number(error));
+    if !is_for_programs() {
+        eprintln!("coffer: {}: {}", text::one_line(path), text::lines(&error.to_string()));
+        return;
+    }
+    let mut value = exit::json(exit::number(error), &error.to_string());
+    if let Value::Object(fields) = &mut value {
+        fields.insert("path".to_owned(), path.into());
+    }
+    json_remark(&value);
+}
+
+/// Lines for people. Whatever is in them, they are shown and steer no terminal.
+pub(crate) fn line(text: &str) {
+    print(text::lines(text));
+}
+
+/// One line that is no result.
+pub(crate) fn remark(text: &str) {
+    if is_for_programs() {
+        json_remark(&json!({ "remark": text }));
+    } else {
+        eprintln!("{}", text::lines(text));
+    }
+}
+
+/// The same for programs.
+pub(crate) fn json_remark(value: &Value) {
+    eprintln!("{}", json_text(value));
+}
+
+/// Asks whoever sits at the terminal; anything but yes is no.
+pub(crate) fn asked(question: &str) -> io::Result<bool> {
+    eprint!("{} (yes/no) ", text::lines(question));
+    io::stderr().flush()?;
+    let mut answer = String::new();
+    io::stdin().lock().take(ANSWER_BYTES_MAX).read_line(&mut answer)?;
+    Ok(matches!(answer.trim(), "y" | "yes"))
+}
+
+/// A time as the commands take it, in the largest unit that leaves nothing over.
+pub(crate) fn time_text(ms: u64) -> String {
+    let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
+    let fits = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
+    match fits {
+        Some((_, _)) if ms == 0 => "0 s".to_owned(),
+        Some((unit, name)) => format!("{} {name}", ms / unit),
+        None => format!("{ms} ms"),
+    }
+}
+
+/// A number of bytes, rounded for reading.
+pub(crate) fn size_text(bytes: u64) -> String {
+    match bytes {
+        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        0x10_0000..0x4000_0000 => format!("{} MiB", bytes >> 20),
+        _ => format!("{}.{} GiB", bytes >> 30, (bytes >> 20) % 1024 * 10 / 1024),
+    }
+}
+
+/// A number of bytes, for reading and exactly.
+pub(crate) fn bytes_text(bytes: u64) -> String {
+    if bytes < 1024 {
+        return format!("{bytes} bytes");
+    }
+    format!("{} ({bytes} bytes)", size_text(bytes))
+}
+
+/// What makes a shell complete our commands.
+pub(crate) fn completion(shell: clap_complete::Shell) {
+    let mut text = Vec::new();
+    clap_complete::generate(shell, &mut with_examples(Cli::command()), "coffer", &mut text);
+    print(String::from_utf8_lossy(&text).trim_end());
+}
+
+/// One manual page for each command.
+pub(crate) fn man_pages(dir: &Path) -> Result<()> {
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+    clap_mangen::generate_to(with_examples(Cli::command()), dir)
+        .with_context(|| format!("cannot write into {}", dir.display()))?;
+    Ok(())
+}
+
+/// A value for programs.
+pub(crate) fn json(value: &Value) {
+    print(json_text(value));
+}
+
+/// The value as JSON in which nothing steers a terminal: what would is written by its number, which means the same.
+fn json_text(value: &Value) -> String {
+    let mut text = String::new();
+    for character in value.to_string().chars() {
+        if text::steers(character) {
+            // None of these needs two numbers. Writing to a String cannot fail.
+            let _ = write!(text, "\\u{:04x}", u32::from(character));
+        } else {
+            text.push(character);
+        }
+    }
+    text
+}
+
+/// Prints a line. Whoever read may have had enough, as with `| head`; what is being done goes on.
+fn print(text: impl Display) {
+    match writeln!(io::stdout(), "{text}") {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            // A result that nobody gets must not look like success.
+            let failed = anyhow::Error::from(error).context("cannot print");
+            report(&failed);
+            std::process::exit(i32::from(exit::number_of(&failed)));
+        }
+        _ => {}
+    }
+}
+
+pub(crate) const fn kind_name(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Directory => "directory",
+        Kind::File => "file",
+        Kind::Symlink => "symlink",
+        Kind::Fifo => "fifo",
+        Kind::Device => "device",
+    }
+}
+
+/// What stands behind a name, so that its kind shows.
+pub(crate) const fn entry_mark(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Directory => "/",
+        Kind::Symlink => "@",
+        _ => "",
+    }
+}
+
+pub(crate) fn stat_json(stat: &Stat) -> Value {
+    json!({
+        "inode": stat.inode.map(|inode| inode.to_string()),
+        "kind": kind_name(stat.kind),
+        "mode": format!("{:04o}", stat.mode),
+        "size": stat.length,
+        "version": stat.version,
+        "mtime_ns": stat.mtime_ns,
+        "etag": stat.etag,
+        "target": stat.target.as_ref().map(|target| String::from_utf8_lossy(target).into_owned()),
+    })
+}
+
+pub(crate) fn entry_json(entry: &EntryInfo) -> Value {
+    let mut value = stat_json(&entry.stat);
+    if let Value::Object(fields) = &mut value {
+        fields.insert("name".to_owned(), entry.name.as_str().into());
+        fields.insert("deleted".to_owned(), entry.deleted.into());
+    }
+    value
+}
+
+pub(crate) fn entry_line(entry: &EntryInfo, long: bool, rounded: bool) -> String {
+    let mut text = String::new();
+    if long {
+        let letter = match entry.stat.kind {
+            Kind::Directory => 'd',
+            Kind::Symlink => 'l',
+            _ => '-',
+        };
+        let (mode, bytes) = (mode_letters(entry.stat.mode), entry.stat.length);
+        let size = if rounded { size_text(bytes) } else { bytes.to_string() };
+        // Writing to a String cannot fail.
+        let _ = write!(text, "{letter}{mode} {size:>12} {} ", utc_text(entry.stat.mtime_ns));
+    }
+    text += &entry.name.to_string();
+    text += entry_mark(entry.stat.kind);
+    if let Some(target) = entry.stat.target.as_ref().filter(|_| long) {
+        let _ = write!(text, " -> {}", target_text(target));
+    }
+    if entry.deleted {
+        text += " (deleted)";
+    }
+    text
+}
+
+/// Where a symbolic link points, on one line.
+fn target_text(target: &[u8]) -> String {
+    text::one_line(&String::from_utf8_lossy(target)).into_owned()
+}
+
+pub(crate) fn stat_text(path: &str, stat: &Stat) -> String {
+    let mut text = format!("{path}\n  kind      {}\n", kind_name(stat.kind));
+    let _ = writeln!(text, "  mode      {:04o} ({})", stat.mode, mode_letters(stat.mode));
+    let _ = writeln!(text, "  changed   {}", utc_text(stat.mtime_ns));
+    if stat.kind != Kind::Directory {
+        let _ = writeln!(text, "  size      {} bytes", stat.length);
+        let _ = writeln!(text, "  version   {}", stat.version);
+    }
+    if let Some(class) = stat.class {
+        let _ = writeln!(text, "  slots of  {} KiB", class.bytes() / 1024);
+    }
+    if let Some(target) = &stat.target {
+        let _ = writeln!(text, "  points at {}", target_text(target));
+    }
+    if let Some(inode) = stat.inode {
+        let _ = write!(text, "  inode     {inode}");
+    }
+    text
+}
+
+/// The names of those who did something, by their ids.
+pub(crate) type Names = BTreeMap<PrincipalId, UserName>;
+
+pub(crate) fn version_json(version: &VersionInfo, names: &Names) -> Value {
+    json!({
+        "version": version.version,
+        "size": version.length,
+        "mtime_ns": version.mtime_ns,
+        "committed_ms": version.committed.unix_ms(),
+        "restored": version.restored,
+        "revision": version.revision,
+        "kind": kind_name(version.kind),
+        "author": version.author.to_string(),
+        "author_name": names.get(&version.author).map(ToString::to_string),
+        "gone": version.gone.map(|gone| json!({
+            "how": how_name(gone.how),
+            "at_ms": gone.at.unix_ms(),
+            "by": gone.by.to_string(),
+            "by_name": names.get(&gone.by).map(ToString::to_string),
+        })),
+    })
+}
+
+pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
+    let committed = i64::try_from(version.committed.unix_ms()).unwrap_or(i64::MAX);
+    // What has no number at this path is named by its revision.
+    let number = match version.version {
+        0 => format!("@{}", version.revision),
+        number => number.to_string(),
+    };
+    let mut text = match version.kind {
+        Kind::Directory => format!("{number:>6}    a directory"),
+        _ => format!(
+            "{number:>6} {:>12} bytes  {}",
+            version.length,
+            utc_text(committed.saturating_mul(1_000_000))
+        ),
+    };
+    if let Some(name) = names.get(&version.author) {
+        let _ = write!(text, "  by {name}");
+    }
+    if let Some(restored) = version.restored {
+        let _ = write!(text, "  version {restored} again");
+    }
+    if let Some(gone) = &version.gone {
+        let _ = write!(text, "  {} {}", how_name(gone.how), log_time_text(gone.at.unix_ms()));
+        if let Some(name) = names.get(&gone.by) {
+            let _ = write!(text, " by {name}");
+        }
+    }
+    text
+}
+
+/// How something left a path.
+pub(crate) const fn how_name(how: How) -> &'static str {
+    match how {
+        How::Removed => "deleted",
+        How::Moved => "moved away",
+        How::Replaced => "replaced",
+        How::WithDirectory => "gone with its directory",
+    }
+}
+
+fn mode_letters(mode: u32) -> String {
+    (0..9)
+        .rev()
+        .map(|bit| if mode >> bit & 1 == 1 { ['x', 'w', 'r'][bit % 3] } else { '-' })
+        .collect()
+}
+
+/// A log time as text.
+pub(crate) fn log_time_text(unix_ms: u64) -> String {
+    let since = UNIX_EPOCH + Duration::from_millis(unix_ms);
+    let nanos = since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
+    utc_text(i64::try_from(nanos).unwrap_or(i64::MAX))
+}
+
+/// By which ways chunks went, for programs.
+pub(crate) fn ways_json(ways: &Ways) -> Value {
+    let traffic = |it: &Traffic| json!({ "calls": it.calls, "bytes": it.bytes });
+    json!({
+        "direct": traffic(&ways.direct),
+        "gateway": traffic(&ways.gateway),
+        "fallen_back": ways.fallen_back,
+        "peers": traffic(&ways.peers),
+    })
+}
+
+/// By which ways chunks went.
+pub(crate) fn ways_text(ways: &Ways) -> String {
+    let traffic = |it: &Traffic| format!("{} in {} calls", size_text(it.bytes), it.calls);
+    let mut text = format!(
+        "chunks: {} straight to storage nodes, {} through the gateway",
+        traffic(&ways.direct),
+        traffic(&ways.gateway)
+    );
+    if ways.peers.calls > 0 {
+        text += &format!(", {} from peers", traffic(&ways.peers));
+    }
+    if ways.fallen_back > 0 {
+        text += &format!("; {} of these had been tried at storage nodes before", ways.fallen_back);
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn modes_read_as_people_expect() {
+        assert_eq!(mode_letters(0o754), "rwxr-xr--");
+    }
+}
