@@ -6,6 +6,7 @@
 
 mod error;
 mod leading;
+pub(crate) mod metrics;
 mod open;
 mod upkeep;
 
@@ -45,37 +46,38 @@ pub use self::error::{InitError, MemberError};
 use self::leading::Leading;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, sweep, sync_mark};
-use crate::access::MemberContext;
-use crate::admin::Admin;
-use crate::batch::{Batcher, Proposer};
-use crate::clock::Clock;
-use crate::cluster::Cluster;
+use crate::audit::{self, Audit, Events};
+use crate::cluster::clock::Clock;
+use crate::cluster::group::{Group, ROLE, Records, member_id};
+use crate::cluster::member_channels::MemberChannels;
+use crate::cluster::nodes::Nodes;
+use crate::cluster::silence::Silence;
 use crate::config::{Config, Timing};
-use crate::directory::Directory;
-use crate::duties::Duties;
-use crate::election::{self, HandOver};
-use crate::events::{self, Audit, Events};
-use crate::greeting::Greeter;
-use crate::group::{Group, ROLE, Records, member_id};
-use crate::guesses::Guesses;
-use crate::join::{Join, Vouching};
-use crate::listing::Listings;
-use crate::login::{Login, LoginCounters};
-use crate::machine::{Machine, PreparedCache};
-use crate::member_channels::MemberChannels;
-use crate::membership::Following;
-use crate::network::{HigherVoteSender, Network};
-use crate::nodes::Nodes;
-use crate::positions::Positions;
-use crate::presence::{PeerCalls, Presence};
+use crate::context::MemberContext;
+use crate::member::metrics as figures;
+use crate::raft::network::{HigherVoteSender, Network};
+use crate::raft::proposer::{Batcher, Proposer};
+use crate::raft::read_index::Reads;
 use crate::raft::{Heartbeats, Leadership, Raft};
-use crate::reads::Reads;
-use crate::serve::{Internal, Snapshots, routes};
-use crate::silence::Silence;
-use crate::store::{Store, StoreError};
-use crate::truncation::{LogPolicy, Sent, Truncation};
-use crate::voting::{Candidacy, Voting};
-use crate::{acts, metrics as figures};
+use crate::rpc::acts;
+use crate::rpc::admin::Admin;
+use crate::rpc::cluster::Cluster;
+use crate::rpc::directory::Directory;
+use crate::rpc::directory::listing::Listings;
+use crate::rpc::directory::positions::Positions;
+use crate::rpc::join::{Join, Vouching};
+use crate::rpc::login::throttle::Guesses;
+use crate::rpc::login::{Login, LoginCounters};
+use crate::rpc::presence::{PeerCalls, Presence};
+use crate::rpc::serve::{Internal, Snapshots, routes};
+use crate::storage::machine::{Machine, PreparedCache};
+use crate::storage::store::{Store, StoreError};
+use crate::storage::truncation::{LogPolicy, Sent, Truncation};
+use crate::tasks::duties::Duties;
+use crate::tasks::election::{self, HandOver};
+use crate::tasks::membership::Following;
+use crate::tasks::probe::Greeter;
+use crate::tasks::voting::{Candidacy, Voting};
 
 /// How long requests that are under way at the end may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -320,12 +322,12 @@ impl Running {
             audit_log: config.audit_log.as_deref(),
             quiet: &QUIET,
             collect,
-            complete: Some(events::completing(&store)),
+            complete: Some(audit::completing(&store)),
             ..WatchOptions::new(ROLE)
         })?
         .with_actions(acts::actions());
         let metrics = watch.metrics();
-        let folder = config.data_dir.join(events::FOLDER);
+        let folder = config.data_dir.join(audit::FOLDER);
         let instance = group.identity.process_id().to_string();
         let lost = metrics.lost_events().clone();
         let events = Arc::new(Events::open(&folder, instance, config.audit_keep, lost));
@@ -408,11 +410,11 @@ impl Running {
         tasks.spawn("unfinished logins", login.watch_attempts(watch.audit(), tasks.token()));
         if collect != Collect::Nothing {
             let (outbox, events, context) = (watch.outbox(), Arc::clone(&events), context.clone());
-            let delivered = events::deliver(outbox, events, context, tasks.token());
+            let delivered = audit::deliver(outbox, events, context, tasks.token());
             tasks.spawn("audit events", delivered);
         }
         if collect != Collect::Nothing {
-            let sealing = events::seal_each_minute(events, context.clone(), tasks.token());
+            let sealing = audit::seal_each_minute(events, context.clone(), tasks.token());
             tasks.spawn("seals", sealing);
         }
         let compared = Clock::watch(Arc::clone(&group), channels_of_clock, tasks.token());

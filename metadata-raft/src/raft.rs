@@ -1,5 +1,11 @@
 //! The types openraft is made concrete with: what an entry carries and what its proposer gets back.
 
+pub(crate) mod appends;
+pub(crate) mod divergence;
+pub(crate) mod network;
+pub(crate) mod proposer;
+pub(crate) mod read_index;
+
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -15,9 +21,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::member_channels::MemberChannels;
-use crate::silence::Silence;
-use crate::snapshot::SnapshotData;
+use crate::cluster::member_channels::MemberChannels;
+use crate::cluster::silence::Silence;
+use crate::storage::snapshot::SnapshotData;
 
 openraft::declare_raft_types!(
     /// What our Raft is made of. Nodes carry nothing: addresses stand in the descriptor.

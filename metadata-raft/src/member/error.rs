@@ -12,9 +12,9 @@ use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::ProcessId;
 
-use crate::group::GroupError;
-use crate::opaque::SetupError;
-use crate::store::StoreError;
+use crate::cluster::group::GroupError;
+use crate::rpc::login::opaque::SetupError;
+use crate::storage::store::StoreError;
 
 /// Why a volume was not prepared.
 #[derive(Debug, thiserror::Error)]

@@ -9,11 +9,11 @@ use coffer_service::observe::metrics::IntCounter;
 use coffer_service::process::health::Health;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::MemberContext;
-use crate::batch::Proposer;
-use crate::nodes::Nodes;
-use crate::presence::{Moment, Presence};
-use crate::reads::Reads;
+use crate::cluster::nodes::Nodes;
+use crate::context::MemberContext;
+use crate::raft::proposer::Proposer;
+use crate::raft::read_index::Reads;
+use crate::rpc::presence::{Moment, Presence};
 use crate::threads::blocking;
 
 /// How often readiness is looked at where nothing changes.

@@ -7,11 +7,11 @@ use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 
 use super::MemberError;
+use crate::cluster::group::{Group, ROLE, Records, latest_descriptor, member_id};
 use crate::config::Config;
-use crate::group::{Group, ROLE, Records, latest_descriptor, member_id};
-use crate::log::LogStore;
-use crate::opaque::Opaque;
-use crate::store::{Store, StoreError};
+use crate::rpc::login::opaque::Opaque;
+use crate::storage::log::LogStore;
+use crate::storage::store::{Store, StoreError};
 use crate::threads::blocking;
 
 /// What stands on the disk, opened and checked.

@@ -32,13 +32,13 @@ use self::kit::{
     tag, with_header,
 };
 use super::*;
-use crate::clock::unix_ms;
-use crate::codec::{decode_log_id, encode_vote};
-use crate::group::GroupError;
-use crate::opaque::SetupError;
+use crate::cluster::clock::unix_ms;
+use crate::cluster::group::GroupError;
 use crate::raft::{LogId, StoredMembership, Vote};
-use crate::snapshot::{Header, stream};
-use crate::store::{Meta, View, WriteFault, all_rows};
+use crate::rpc::login::opaque::SetupError;
+use crate::storage::codec::{decode_log_id, encode_vote};
+use crate::storage::snapshot::{Header, stream};
+use crate::storage::store::{Meta, View, WriteFault, all_rows};
 
 mod administrators;
 mod join;
@@ -851,7 +851,7 @@ async fn only_those_in_the_descriptor_are_members() {
     let member = |id: [u8; 16]| ProcessId::new("metadata", id).unwrap();
     let vote = Vote::new(u64::MAX, group.descriptor.members[0].id.as_u64());
     let request = openraft::raft::VoteRequest::new(vote, None);
-    let message = crate::codec::encode_vote_request(&request);
+    let message = crate::storage::codec::encode_vote_request(&request);
     let ask = async |channel: Channel| {
         let request = internal_pb::VoteRequest { message: message.clone().into() };
         member_client(channel).vote(request).await.unwrap_err()
@@ -1142,8 +1142,9 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     let during = alice.create(&group.channel(leader), "during", &[2]).await;
     assert!(during > revision);
     group.assert_same_state(leader, away).await;
-    let generation =
-        |store: &Store| store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+    let generation = |store: &Store| {
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
+    };
     assert!(generation(&group.running_member(away).store).is_some(), "it came by snapshot");
     for name in ["before", "while away 0", "during"] {
         group.assert_has(&alice, away, name).await;
@@ -1204,7 +1205,7 @@ async fn a_member_with_nothing_catches_up() {
         group.start(2).await.unwrap();
         group.assert_same_state(leader, 2).await;
         let store = &group.running_member(2).store;
-        let found = store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+        let found = store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
         // The log may be cut again while a snapshot is taken; then there is one more.
         assert_eq!(found.is_some(), by_snapshot, "{found:?}");
         until("it votes", || group.running_member(2).context.voting.is_voter()).await;
@@ -1243,7 +1244,8 @@ async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
     group.start(away).await.unwrap();
     group.assert_same_state(leader, away).await;
     let store = &group.running_member(away).store;
-    let generation = store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+    let generation =
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
     assert_eq!(generation, None, "no snapshot was needed");
     group.stop_all().await;
 }
@@ -1362,7 +1364,10 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
     }
     drop(view);
     let store = &group.running_member(follower).store;
-    assert_eq!(store.meta(Meta::Generation, crate::codec::decode_generation).unwrap(), None);
+    assert_eq!(
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap(),
+        None
+    );
     alice.create(&group.channel(leader), "after", &[2]).await;
     group.assert_same_state(leader, follower).await;
     group.stop_all().await;

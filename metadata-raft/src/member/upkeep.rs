@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::listing::Listings;
-use crate::store::Store;
+use crate::rpc::directory::listing::Listings;
+use crate::storage::store::Store;
 use crate::threads::blocking;
 
 /// How often what is too old is forgotten.

@@ -51,12 +51,12 @@ use tokio::net::TcpListener;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
-use crate::clock::unix_ms;
+use crate::cluster::clock::unix_ms;
+use crate::cluster::group::ROLE;
 use crate::config::{Config, LogLimits, Timing};
-use crate::group::ROLE;
 use crate::member::{ListenSocket, MemberError, Running, init};
-use crate::opaque::new_opaque_setup;
-use crate::truncation::LogPolicy;
+use crate::rpc::login::opaque::new_opaque_setup;
+use crate::storage::truncation::LogPolicy;
 
 /// Long enough for anything that is not stuck.
 pub(crate) const LONG: Duration = Duration::from_secs(120);

@@ -43,8 +43,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::clocks::Clocks;
 pub(crate) use self::clocks::MemberClock;
-use crate::snapshot::{Header, stream};
-use crate::store::{Store, StoreError, View};
+use crate::storage::snapshot::{Header, stream};
+use crate::storage::store::{Store, StoreError, View};
 
 mod administrator;
 mod clients;

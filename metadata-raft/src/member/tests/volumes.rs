@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::*;
-use crate::history::{Comparison, compare, newest};
+use crate::raft::divergence::{Comparison, compare, newest};
 
 /// Puts a folder in the place of a member's volume.
 pub(super) fn replace_volume(group: &TestGroup, number: usize, with: &Path) {

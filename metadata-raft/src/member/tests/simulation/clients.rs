@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 use super::group::HOSTS;
 use super::play::Length;
 use super::{pause, present};
-use crate::clock::unix_ms;
+use crate::cluster::clock::unix_ms;
 use crate::member::tests::kit::{Key, inode, tag, with_header};
 
 /// Clients that work at once; one more prepares, and looks at the end.

@@ -12,7 +12,7 @@ use super::clients::{Account, CLIENTS, Client, Record, Roster};
 use super::group::{Files, Group, MEMBERS};
 use super::play::{begin, formed, in_simulated_time};
 use crate::config::Timing;
-use crate::truncation::LogPolicy;
+use crate::storage::truncation::LogPolicy;
 
 /// Seeds, each with other waits before members campaign.
 const SEEDS: u64 = 16;

@@ -12,7 +12,7 @@ use super::administrator::{Change, Office};
 use super::group::{Files, Group, MEMBERS};
 use super::play::Length;
 use super::present;
-use crate::store::WriteFault;
+use crate::storage::store::WriteFault;
 
 /// How often the power fails in a run of outages.
 const OUTAGES: u32 = 8;

@@ -31,8 +31,8 @@ use super::{Flaw, flawed, pause};
 use crate::config::{Config, Timing};
 use crate::member::tests::kit::TestGroup;
 use crate::member::{Opened, Running};
-use crate::store::{Store, WriteFault};
-use crate::truncation::LogPolicy;
+use crate::storage::store::{Store, WriteFault};
+use crate::storage::truncation::LogPolicy;
 
 /// How many members there are when a run begins.
 pub(super) const MEMBERS: usize = 3;

@@ -1,0 +1,165 @@
+//! The cluster's audit log: lines of all processes, which whoever leads keeps on its volume, in the folder `audit`.
+//!
+//! Lines of the two series are kept apart, so that many reads push out no changes. Each minute the lines since the last time
+//! get a [seal](coffer_model::audit::SealChain), which every other member gets too: who changes lines later has to change
+//! them at all members. The format is specified in `docs/formats/audit.md`.
+
+mod files;
+mod objects;
+mod repeats;
+mod room;
+mod search;
+mod view;
+
+use std::path::Path;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coffer_service::observe::audit::{Batch, Series};
+use coffer_service::observe::metrics::IntCounter;
+use serde_json::json;
+
+pub(crate) use self::objects::{completing, kind_name};
+pub(crate) use crate::rpc::audit::Audit;
+pub(crate) use crate::tasks::audit::{deliver, seal_each_minute};
+
+use self::files::Files;
+use self::repeats::Repeats;
+use self::room::DiskRoom;
+
+/// The folder below the data folder.
+pub(crate) const FOLDER: &str = "audit";
+
+/// The lines that this member keeps.
+pub(crate) struct Events {
+    instance: String,
+    lost: IntCounter,
+    reads: Mutex<Files>,
+    changes: Mutex<Files>,
+    room: Mutex<DiskRoom>,
+    repeats: Mutex<Repeats>,
+}
+
+impl Events {
+    /// Opens the log on the volume of a member, which is this process by its certificate. `lost` counts lines that cannot be
+    /// written; the member goes on without them.
+    pub(crate) fn open(folder: &Path, instance: String, keep: Duration, lost: IntCounter) -> Self {
+        let files = |series| Mutex::new(Files::open(folder, series, &instance, keep));
+        Self {
+            reads: files(Series::Reads),
+            changes: files(Series::Changes),
+            room: Mutex::new(DiskRoom::of(folder)),
+            repeats: Mutex::default(),
+            instance,
+            lost,
+        }
+    }
+
+    fn files(&self, series: Series) -> MutexGuard<'_, Files> {
+        let files = match series {
+            Series::Reads => &self.reads,
+            Series::Changes => &self.changes,
+        };
+        files.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Keeps lines of a process. What it has sent before, and did not hear that it came, is kept once.
+    pub(crate) fn append(&self, batch: &Batch, instance: &str, sent_ms: u64, now_ms: u64) {
+        let has_room = self.room.lock().unwrap_or_else(PoisonError::into_inner).has(batch.series);
+        let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = repeats.known_of(instance, batch);
+        drop(repeats);
+        let lines = batch.lines.get(known..).unwrap_or_default();
+        if !has_room {
+            self.lost.inc_by(u64::try_from(lines.len()).unwrap_or(0));
+            return;
+        }
+        let late_ms = i128::from(now_ms) - i128::from(sent_ms);
+        let late = (late_ms.abs() > LATE_MS_MIN).then_some(late_ms);
+        let mut files = self.files(batch.series);
+        for (number, line) in (batch.first..).zip(&batch.lines).skip(known) {
+            // A line is one JSON object, whoever sends it.
+            let Some(open) = line.strip_suffix(b"}").filter(|line| !line.contains(&b'\n')) else {
+                continue;
+            };
+            let late = late.map(|late| format!(",\"late_ms\":{late}")).unwrap_or_default();
+            let rest = format!(
+                "{late},\"instance\":\"{instance}\",\"seq\":\"{:08}-{number}\"}}",
+                batch.run
+            );
+            self.judge(&mut files, [open, rest.as_bytes()].concat().as_slice(), now_ms);
+        }
+        if files.flush().is_err() {
+            self.lost.inc();
+        }
+    }
+
+    /// Keeps the seals of another member.
+    fn append_seals<'a>(&self, seals: impl Iterator<Item = &'a [u8]>, now_ms: u64) {
+        let mut files = self.files(Series::Changes);
+        for seal in seals.filter(|seal| !seal.contains(&b'\n')) {
+            if files.append_seal(seal, now_ms).is_err() {
+                self.lost.inc();
+            }
+        }
+        let _ = files.flush();
+    }
+
+    fn judge(&self, files: &mut Files, line: &[u8], now_ms: u64) {
+        if let Err(error) = files.append(line, now_ms) {
+            self.lost.inc();
+            if files.begins_to_fail() {
+                tracing::error!(%error, "the cluster's audit log cannot be written");
+            }
+        }
+    }
+
+    /// Seals what has come since the last time; gives the seals, for the other members to keep.
+    pub(crate) fn seal(&self, now_ms: u64) -> Vec<Vec<u8>> {
+        let mut seals = Vec::new();
+        for series in Series::ALL {
+            let mut files = self.files(series);
+            match files.seal(now_ms) {
+                Ok(seal) => seals.extend(seal.map(String::into_bytes)),
+                Err(error) => tracing::error!(%error, "the cluster's audit log cannot be sealed"),
+            }
+            files.prune(now_ms);
+        }
+        seals
+    }
+}
+
+/// A difference of clocks that is worth a field of its own.
+const LATE_MS_MIN: i128 = 1000;
+
+/// The name of a series in seals and in file names.
+const fn name_of(series: Series) -> &'static str {
+    match series {
+        Series::Reads => "reads",
+        Series::Changes => "changes",
+    }
+}
+
+/// The line of a seal.
+fn seal_line(
+    series: Series,
+    instance: &str,
+    chain: &coffer_model::audit::SealChain,
+    now_ms: u64,
+) -> String {
+    json!({
+        "time_ms": now_ms,
+        "role": crate::cluster::group::ROLE,
+        "action": "seal",
+        "decision": "allowed",
+        "series": name_of(series),
+        "lines": chain.lines(),
+        "former": chain.former().to_string(),
+        "hash": chain.hash().to_string(),
+        "instance": instance,
+    })
+    .to_string()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,375 @@
+//! What all parts of a member share ([`MemberContext`]), and what each call passes first: who calls, whether this member
+//! can answer, and what a refusal looks like.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coffer_metadata_core::query::{self, QueryError};
+use coffer_metadata_core::{TableError, Tables};
+use coffer_model::descriptor::Descriptor;
+use coffer_model::id::{ClusterId, MemberId, PrincipalId};
+use coffer_model::session::{CLOCK_SKEW_MS_MAX, PROOF_HEADER, SessionProof};
+use coffer_service::cache::BoundedCache;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::server::calling_process;
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::observe::audit::{Note, note_of};
+use tokio::sync::Semaphore;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Response, Status};
+
+use crate::cluster::disk_space::Room;
+use crate::cluster::group::{Group, Process};
+use crate::cluster::liveness::{Heard, Seat};
+use crate::cluster::member_channels::MemberChannels;
+use crate::raft::Leadership;
+use crate::raft::divergence::Histories;
+use crate::raft::proposer::ProposeError;
+use crate::raft::read_index::ReadError;
+use crate::tasks::voting::Voting;
+use crate::threads::blocking;
+
+/// Marks a call that one member passed on to another, which then answers or refuses.
+const FORWARDED_HEADER: &str = "coffer-forwarded";
+/// gRPC's own header for a call's deadline.
+const DEADLINE_HEADER: &str = "grpc-timeout";
+/// How long a forwarded call may take where its caller set no deadline.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
+/// Session proofs whose signature was checked.
+const PROOFS_MAX: usize = 16_384;
+/// A session proof is a good deal shorter than this.
+const PROOF_BYTES_MAX: usize = 512;
+/// When to come back where too much waits.
+const BUSY_RETRY: Duration = Duration::from_millis(100);
+/// When to come back where nobody leads: an election takes longer where a leader was lost, and no longer than this
+/// where it handed over.
+const ELECTION_RETRY: Duration = Duration::from_millis(100);
+
+/// What all parts of a member share. Clones are of the same member.
+#[derive(Clone)]
+pub(crate) struct MemberContext {
+    pub(crate) group: Arc<Group>,
+    pub(crate) leadership: Leadership,
+    pub(crate) channels: MemberChannels,
+    /// Whom this member has heard from.
+    pub(crate) heard: Arc<Heard>,
+    /// Which members have the same log.
+    pub(crate) histories: Arc<Histories>,
+    /// Whether this member votes.
+    pub(crate) voting: Arc<Voting>,
+    /// Whether the members' volumes have room for more.
+    pub(crate) room: Arc<Room>,
+    proofs: Arc<BoundedCache<Bytes, SessionProof>>,
+    closed: Arc<AtomicBool>,
+}
+
+/// Where a call is answered.
+pub(crate) enum Route {
+    /// By this member.
+    Here,
+    /// By that one.
+    At(MemberId),
+}
+
+impl MemberContext {
+    pub(crate) fn new(
+        group: Arc<Group>,
+        leadership: Leadership,
+        channels: MemberChannels,
+        voting: Voting,
+    ) -> Self {
+        let proofs = Arc::new(BoundedCache::new(PROOFS_MAX, None));
+        let (heard, histories, closed) = (Arc::default(), Arc::default(), Arc::default());
+        let (voting, room) = (Arc::new(voting), Arc::default());
+        Self { group, leadership, channels, heard, histories, voting, room, proofs, closed }
+    }
+
+    /// Takes no more work: from now on every call is sent away.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Where a call that only the leader can answer goes.
+    pub(crate) fn to_leader<T>(&self, request: &Request<T>) -> Result<Route, Status> {
+        let leader = self.leadership.leader();
+        match leader {
+            Some(leader) if leader == self.group.me => self.here(),
+            Some(leader) => self.forward_to(leader, request),
+            None => Err(self.not_leader(None)),
+        }
+    }
+
+    /// The member that leads, where that is not this one.
+    pub(crate) fn other_leader(&self) -> Option<MemberId> {
+        self.leadership.heard_of().filter(|leader| *leader != self.group.me)
+    }
+
+    /// This member, unless it is stopping.
+    pub(crate) fn here(&self) -> Result<Route, Status> {
+        if self.closed.load(Ordering::Relaxed) { Err(stopping()) } else { Ok(Route::Here) }
+    }
+
+    /// That member, unless the call has been passed on once already.
+    pub(crate) fn forward_to<T>(
+        &self,
+        member: MemberId,
+        request: &Request<T>,
+    ) -> Result<Route, Status> {
+        if is_forwarded(request.metadata()) {
+            return Err(self.not_leader(Some(member)));
+        }
+        Ok(Route::At(member))
+    }
+
+    /// Passes a call on, with the caller's session and deadline.
+    pub(crate) async fn forward<Q, A, F>(
+        &self,
+        to: MemberId,
+        request: Request<Q>,
+        call: impl FnOnce(Channel, Request<Q>) -> F,
+    ) -> Result<Response<A>, Status>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let channel = self.channels.calls(to).ok_or_else(|| self.not_leader(None))?;
+        let note = note_of(&request);
+        let (metadata, _, message) = request.into_parts();
+        let mut passed = Request::new(message);
+        // The most a caller waits for; a deadline of its own takes its place.
+        passed.set_timeout(FORWARD_TIMEOUT);
+        if let Some(deadline) = metadata.get(DEADLINE_HEADER) {
+            passed.metadata_mut().insert(DEADLINE_HEADER, deadline.clone());
+        }
+        if let Some(proof) = metadata.get_bin(PROOF_HEADER) {
+            passed.metadata_mut().insert_bin(PROOF_HEADER, proof.clone());
+        }
+        let mark = "1".parse().expect("a digit is a header value");
+        passed.metadata_mut().insert(FORWARDED_HEADER, mark);
+        match contained(call(channel, passed)).await {
+            Ok(answer) => {
+                note.decided_elsewhere();
+                Ok(Response::new(answer.into_inner()))
+            }
+            Err(error) if std::error::Error::source(&error).is_some() => {
+                // The connection failed: that member is not there, and may not lead any more.
+                tracing::debug!(member = %to, %error, "a call could not be passed on");
+                Err(self.not_leader(None))
+            }
+            // The other member's headers are not ours to repeat.
+            Err(error) => {
+                note.decided_elsewhere();
+                let details = Bytes::copy_from_slice(error.details());
+                Err(Status::with_details(error.code(), error.message(), details))
+            }
+        }
+    }
+
+    /// The refusal of a member that does not lead.
+    pub(crate) fn not_leader(&self, leader: Option<MemberId>) -> Status {
+        let address = leader.and_then(|leader| self.channels.address(leader)).unwrap_or_default();
+        let facts = [("leader", address)];
+        let text = "this metadata member does not lead; try again";
+        status_with_retry(Code::Unavailable, "NOT_LEADER", text, &facts, ELECTION_RETRY)
+    }
+
+    pub(crate) fn read_refused(&self, error: ReadError) -> Status {
+        match error {
+            ReadError::Busy => busy(),
+            ReadError::NotLeader(leader) => self.not_leader(leader),
+            ReadError::Unconfirmed => status_with_retry(
+                Code::Unavailable,
+                "NO_QUORUM",
+                "no majority of the metadata members answers",
+                &[],
+                ELECTION_RETRY,
+            ),
+            ReadError::Stopped => stopping(),
+        }
+    }
+
+    pub(crate) fn propose_refused(&self, error: ProposeError) -> Status {
+        match error {
+            ProposeError::Busy => busy(),
+            ProposeError::NotLeader(leader) => self.not_leader(leader),
+            ProposeError::Stopped => stopping(),
+        }
+    }
+
+    /// The caller's proof of a session, checked: the caller holds the key. Whether the session is open
+    /// is for [`authorised`] to say.
+    pub(crate) fn proof<T>(&self, request: &Request<T>) -> Result<SessionProof, Status> {
+        let header = request.metadata().get_bin(PROOF_HEADER).ok_or_else(|| {
+            session_refused("SESSION_REQUIRED", "this call needs a session: log in")
+        })?;
+        let header = header.to_bytes().map_err(|_| malformed_proof())?;
+        if header.len() > PROOF_BYTES_MAX {
+            return Err(malformed_proof());
+        }
+        if let Some(proof) = self.proofs.get(&header) {
+            return Ok(proof);
+        }
+        let now = self.group.clock.unix_ms();
+        let proof = SessionProof::verify(&header, &self.group.cluster(), now)
+            .map_err(|error| {
+                let (text, facts) = (error.to_string(), error.facts());
+                status(Code::Unauthenticated, error.reason(), &text, &facts)
+            })?
+            .into_inner();
+        let left = proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
+        if let Some(expires) = Instant::now().checked_add(Duration::from_millis(left)) {
+            self.proofs.insert_until(header, proof.clone(), expires);
+        }
+        Ok(proof)
+    }
+
+    /// Follows later descriptors that another process has told of, as far as they are signed as they have to be. A
+    /// member that was founded alone, and whose volume was replaced since, knows nobody whom it could ask.
+    pub(crate) fn follow(&self, successors: &[Bytes]) {
+        if successors.is_empty() {
+            return;
+        }
+        let known = Descriptor::clone(&self.group.descriptor());
+        match known.follow(&self.cluster(), successors) {
+            Ok(latest) => {
+                let metrics = self.leadership.raft.metrics().borrow().clone();
+                let membership = metrics.membership_config.membership();
+                let in_raft = membership.nodes().map(|(id, _)| *id).collect();
+                if self.group.follow(Some(latest), &in_raft) {
+                    self.channels.follow(&self.group);
+                }
+            }
+            Err(error) => tracing::warn!(%error, "a process told of a bad descriptor"),
+        }
+    }
+
+    /// Which process of the cluster calls, by its certificate and the descriptor.
+    pub(crate) fn process<T>(&self, request: &Request<T>) -> Result<Process, Status> {
+        let peer = calling_process(request);
+        // A simulated network says who calls without certificates.
+        #[cfg(test)]
+        let peer = peer.or_else(|| request.extensions().get());
+        let process = peer.and_then(|peer| self.group.process(peer));
+        if let Some(process) = process {
+            let seat = match process {
+                Process::Member(member) => Seat::Member(member),
+                Process::Node(node) => Seat::Node(node),
+            };
+            self.heard.note(seat, Instant::now());
+        }
+        process.ok_or_else(|| {
+            let text = "the descriptor of this cluster does not name the calling process";
+            let facts = [("number", self.group.descriptor().number.to_string())];
+            status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", text, &facts)
+        })
+    }
+
+    /// Which member calls.
+    pub(crate) fn member<T>(&self, request: &Request<T>) -> Result<MemberId, Status> {
+        match self.process(request)? {
+            Process::Member(member) => Ok(member),
+            Process::Node(_) => {
+                let text = "only metadata members may call this";
+                Err(status(Code::PermissionDenied, "NOT_A_MEMBER", text, &[]))
+            }
+        }
+    }
+
+    pub(crate) fn cluster(&self) -> ClusterId {
+        self.group.cluster()
+    }
+}
+
+pub(crate) fn is_forwarded(metadata: &MetadataMap) -> bool {
+    metadata.contains_key(FORWARDED_HEADER)
+}
+
+/// Whose session the proof is for, if it is open; the audit log gets to know both.
+pub(crate) fn authorised(
+    tables: &impl Tables,
+    proof: &SessionProof,
+    note: &Note,
+) -> Result<PrincipalId, Status> {
+    note.add(|subject| subject.session = Some(proof.certificate.as_hash().to_string()));
+    let principal =
+        query::session(tables, &proof.certificate, &proof.key).map_err(store_failed)?.ok_or_else(
+            || session_refused("SESSION_CLOSED", "the session is not open: log in again"),
+        )?;
+    note.add(|subject| subject.principal = Some(principal.to_string()));
+    Ok(principal)
+}
+
+fn session_refused(reason: &'static str, text: &str) -> Status {
+    status(Code::Unauthenticated, reason, text, &[])
+}
+
+fn malformed_proof() -> Status {
+    session_refused("SESSION_PROOF_INVALID", "the session proof is malformed")
+}
+
+pub(crate) fn busy() -> Status {
+    let text = "the metadata group has more to do than it can take; try again shortly";
+    status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
+}
+
+pub(crate) fn stopping() -> Status {
+    let text = "this metadata member is stopping; try again";
+    status_with_retry(Code::Unavailable, "STOPPING", text, &[], ELECTION_RETRY)
+}
+
+pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
+    status(Code::InvalidArgument, reason, text, &[])
+}
+
+/// The store could not be read. Where the disk failed this member ends for it, and the others have what it had.
+pub(crate) fn store_failed(error: TableError) -> Status {
+    tracing::error!(%error, "the metadata store could not be read");
+    let text = "the store of this metadata member cannot be read; try another one";
+    status(Code::Unavailable, "STORE_FAILED", text, &[])
+}
+
+pub(crate) fn query_refused(error: QueryError) -> Status {
+    match error {
+        QueryError::Store(error) => store_failed(error),
+        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "not allowed", &[]),
+        QueryError::NotFound => {
+            status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
+        }
+        QueryError::NotADirectory => {
+            status(Code::FailedPrecondition, "NOT_A_DIRECTORY", "not a directory", &[])
+        }
+        QueryError::NoHistory { since } => {
+            let facts = [("history_since", since.unwrap_or_default().to_string())];
+            let text = match since {
+                Some(_) => "nothing is kept of that moment",
+                None => "the cluster is getting ready to read past moments; try again in a minute",
+            };
+            status(Code::FailedPrecondition, "NO_HISTORY", text, &facts)
+        }
+        QueryError::Invalid(what) => invalid("INVALID", what),
+    }
+}
+
+/// Reads of the store that run at a time. More threads would not read faster, and each would keep memory of
+/// its own.
+const READS_AT_ONCE: usize = 16;
+
+static READERS: Semaphore = Semaphore::const_new(READS_AT_ONCE);
+
+/// Runs work that reads the store off the async threads.
+pub(crate) async fn reading<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Status> + Send + 'static,
+) -> Result<T, Status> {
+    // It is never closed. Simulations that share a process share no turns: each has a time of its own.
+    #[cfg(test)]
+    let _turn =
+        if crate::member::simulation::is_on() { None } else { Some(READERS.acquire().await) };
+    #[cfg(not(test))]
+    let _turn = READERS.acquire().await;
+    blocking(work).await.unwrap_or_else(|error| {
+        tracing::error!(%error, "a read failed");
+        Err(status(Code::Internal, "READ_FAILED", "the read failed", &[]))
+    })
+}

@@ -1,0 +1,205 @@
+//! What a member shows of the group and of its own store. What only the leader knows is zero elsewhere.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coffer_metadata_core::{TableError, query};
+use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError, Sample};
+use tokio::time::interval;
+use tokio_util::sync::CancellationToken;
+
+use crate::cluster::clock::unix_ms;
+use crate::cluster::nodes::Nodes;
+use crate::context::MemberContext;
+use crate::raft::Leadership;
+use crate::raft::proposer::Proposer;
+use crate::raft::read_index::Reads;
+use crate::rpc::presence::{Moment, Presence};
+use crate::storage::log::LogStore;
+use crate::storage::store::{Store, View};
+use crate::threads::blocking;
+
+/// How often the leader looks at what takes a look at the store.
+const LOOK_EVERY: Duration = Duration::from_secs(15);
+/// A home counts as nearly full beyond this part of its quota, in percent.
+const NEARLY_FULL: u64 = 90;
+
+/// Shows Raft and the store.
+pub(crate) fn show(
+    metrics: &Metrics,
+    leadership: &Leadership,
+    log: &LogStore,
+    store: &Arc<Store>,
+) -> Result<(), MetricsError> {
+    type Read = fn(&Leadership) -> f64;
+    let of_raft: [(&str, &str, Read); 4] = [
+        ("coffer_raft_has_leader", "Whether this member leads or follows a leader", |it| {
+            flag(it.heard_of().is_some())
+        }),
+        ("coffer_raft_is_leader", "Whether this member leads", |it| flag(it.is_mine())),
+        ("coffer_raft_voters", "How many members vote, as far as this one knows", |it| {
+            let metrics = it.raft.metrics();
+            let voters = metrics.borrow().membership_config.membership().voter_ids().count();
+            number(u64::try_from(voters).unwrap_or(0))
+        }),
+        (
+            "coffer_raft_applied_index",
+            "The last entry of the Raft log that is applied here",
+            |it| {
+                let applied = it.raft.metrics().borrow().last_applied;
+                number(applied.map_or(0, |applied| applied.index))
+            },
+        ),
+    ];
+    for (name, help, read) in of_raft {
+        let leadership = leadership.clone();
+        metrics.gauges(name, help, &[], move || Sample::single(read(&leadership)))?;
+    }
+    // The member waits at its end until nobody has the store any more, and the log has it.
+    let of_log = log.sizes_of();
+    metrics.gauges("coffer_raft_log_bytes", "Size of the Raft log", &[], move || {
+        Sample::single(number(of_log.upgrade().map_or(0, |sizes| LogStore::bytes(&sizes))))
+    })?;
+    let of_store = Arc::downgrade(store);
+    let help = "Size of the store of this member, the Raft log included";
+    metrics.gauges("coffer_store_bytes", help, &[], move || {
+        Sample::single(number(of_store.upgrade().map_or(0, |store| store.bytes())))
+    })?;
+    let help = "Time that a synced write to the store took";
+    store.time_syncs(metrics.seconds("coffer_raft_fsync_seconds", help)?);
+    Ok(())
+}
+
+/// Shows how much of what waits for this member does.
+pub(crate) fn show_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer) {
+    let places = Arc::downgrade(&reads.places());
+    metrics.limit("reads", move || places.upgrade().map_or((0, 0), |places| Reads::usage(&places)));
+    let queue = proposer.queue_usage();
+    metrics.limit("changes", queue);
+}
+
+/// How often another member began to lead, as far as this one has seen.
+pub(crate) fn leader_changes(metrics: &Metrics) -> Result<IntCounter, MetricsError> {
+    let help = "How often this member has seen another one begin to lead";
+    metrics.counter("coffer_raft_leader_changes_total", help)
+}
+
+/// What only the leader knows.
+pub(crate) struct OfLeader {
+    nodes_silent: IntGauge,
+    former_layouts: IntGauge,
+    deleted_inodes: IntGauge,
+    purge_overdue: IntGauge,
+    homes_nearly_full: IntGauge,
+    peers_online: IntGauge,
+}
+
+/// The same as of one moment.
+#[derive(Default)]
+struct Found {
+    nodes_silent: u64,
+    former_layouts: u64,
+    deleted_inodes: u64,
+    purge_overdue_seconds: u64,
+    homes_nearly_full: u64,
+    peers_online: u64,
+}
+
+impl OfLeader {
+    pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
+        let gauge = |name, help| metrics.gauge(name, help);
+        Ok(Self {
+            nodes_silent: gauge(
+                "coffer_nodes_silent",
+                "Storage nodes of the descriptor that have not reported lately; 0 where this member does not lead",
+            )?,
+            former_layouts: gauge(
+                "coffer_former_layouts",
+                "Former layouts that still wait for their nodes; 0 where this member does not lead",
+            )?,
+            deleted_inodes: gauge(
+                "coffer_deleted_inodes",
+                "Files and directories that wait for their purge; 0 where this member does not lead",
+            )?,
+            purge_overdue: gauge(
+                "coffer_purge_overdue_seconds",
+                "For how long the oldest of them could have been purged; 0 where this member does not lead",
+            )?,
+            homes_nearly_full: gauge(
+                "coffer_homes_nearly_full",
+                "Homes that have used more than 90 % of their quota; 0 where this member does not lead",
+            )?,
+            peers_online: gauge(
+                "coffer_peers_online",
+                "People's machines that are online; 0 where this member does not lead",
+            )?,
+        })
+    }
+
+    /// Looks again and again until `stop`.
+    pub(crate) async fn watch(
+        self,
+        context: MemberContext,
+        reads: Reads,
+        (nodes, presence): (Arc<Nodes>, Arc<Presence>),
+        stop: CancellationToken,
+    ) {
+        let mut turn = interval(LOOK_EVERY);
+        turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = turn.tick() => {}
+            }
+            let found = if context.leadership.is_mine() {
+                let (view, nodes) = (reads.local(), Arc::clone(&nodes));
+                let descriptor = context.group.descriptor();
+                let named: Vec<_> = descriptor.nodes.iter().map(|node| node.id).collect();
+                let now = Instant::now();
+                let silent = named.iter().filter(|node| !nodes.condition(**node, now).0).count();
+                let found = blocking(move || look(&view, u64::try_from(silent).unwrap_or(0))).await;
+                // A store that cannot be read says so itself.
+                let Ok(Ok(found)) = found else { continue };
+                let term = context.leadership.raft.metrics().borrow().current_term;
+                let (peers, _) = presence.all(Moment { term, now });
+                Found { peers_online: u64::try_from(peers.len()).unwrap_or(0), ..found }
+            } else {
+                Found::default()
+            };
+            for (gauge, value) in [
+                (&self.nodes_silent, found.nodes_silent),
+                (&self.former_layouts, found.former_layouts),
+                (&self.deleted_inodes, found.deleted_inodes),
+                (&self.purge_overdue, found.purge_overdue_seconds),
+                (&self.homes_nearly_full, found.homes_nearly_full),
+                (&self.peers_online, found.peers_online),
+            ] {
+                gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+            }
+        }
+    }
+}
+
+fn look(view: &View, nodes_silent: u64) -> Result<Found, TableError> {
+    let layouts = query::layouts(view)?;
+    let due_ms = query::next_purge(view)?.map(|due| due.unix_ms());
+    Ok(Found {
+        nodes_silent,
+        former_layouts: layouts
+            .map_or(0, |layouts| u64::try_from(layouts.former().len()).unwrap_or(0)),
+        deleted_inodes: query::deleted_inodes(view)?,
+        purge_overdue_seconds: due_ms.map_or(0, |due_ms| unix_ms().saturating_sub(due_ms) / 1000),
+        homes_nearly_full: query::nearly_full_homes(view, NEARLY_FULL)?,
+        peers_online: 0,
+    })
+}
+
+fn flag(is_so: bool) -> f64 {
+    f64::from(u8::from(is_so))
+}
+
+/// Prometheus has no other numbers; this one is exact up to nine petabytes.
+#[allow(clippy::cast_precision_loss)]
+fn number(value: u64) -> f64 {
+    value as f64
+}

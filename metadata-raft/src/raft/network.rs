@@ -1,0 +1,329 @@
+//! Raft's messages over gRPC.
+
+// openraft's errors are large, and rare.
+#![allow(clippy::result_large_err)]
+
+use std::error::Error;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use coffer_model::encoding::Malformed;
+use coffer_model::id::MemberId;
+use coffer_proto::internal as pb;
+use coffer_service::grpc::call::contained;
+use openraft::error::{
+    Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
+};
+use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
+};
+use openraft::{AnyError, CommittedLeaderId, EmptyNode, StorageError, StorageIOError};
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Status};
+
+use crate::cluster::group::Group;
+use crate::cluster::member_channels::MemberChannels;
+use crate::cluster::silence::Silence;
+use crate::raft::appends::Appends;
+use crate::raft::{LogId, Raft, Snapshot, TypeConfig, Vote};
+use crate::storage::codec::{
+    decode_append_answer, decode_vote, decode_vote_answer, encode_append, encode_vote_request,
+};
+use crate::storage::snapshot::{Header, SnapshotData, stream};
+use crate::storage::store::{StoreError, View};
+use crate::storage::truncation::Sent;
+
+/// How long replication to a member that cannot be reached pauses.
+const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
+/// Pieces of a snapshot that are read before the receiver has room for them.
+const PIECES_AHEAD: usize = 2;
+/// How long the receiver of a snapshot may take nothing, or not answer at its end, before it counts as
+/// gone.
+const STALL_MAX: Duration = Duration::from_secs(45);
+/// How often that is looked at.
+const STALL_LOOK: Duration = Duration::from_secs(3);
+
+/// How long Raft may take to step down; it waits no longer than a heartbeat for entries itself.
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Tells a leader of a vote that is higher than its own, before the replication that met it ends.
+///
+/// openraft uses a replication that has ended until it hears why. If it wants to send the first part of a snapshot
+/// meanwhile, it takes that for a failure of the store, and the whole member ends.
+#[derive(Clone, Debug)]
+pub(crate) struct HigherVoteSender(mpsc::Sender<(Vote, oneshot::Sender<()>)>);
+
+impl HigherVoteSender {
+    pub(crate) fn new() -> (Self, HigherVotes) {
+        let (votes, heard) = mpsc::channel(1);
+        (Self(votes), HigherVotes(heard))
+    }
+
+    async fn tell(&self, vote: Vote, me: MemberId) {
+        // A late answer may name a vote for this member itself.
+        if vote.leader_id().node_id == me.as_u64() {
+            return;
+        }
+        let (noted, is_noted) = oneshot::channel();
+        let telling = async {
+            if self.0.send((vote, noted)).await.is_ok() {
+                let _ = is_noted.await;
+            }
+        };
+        // If this fails, Raft hears of it when the replication ends.
+        let _ = tokio::time::timeout(STEP_DOWN_TIMEOUT, telling).await;
+    }
+}
+
+/// The votes that are higher than this member's.
+pub(crate) struct HigherVotes(mpsc::Receiver<(Vote, oneshot::Sender<()>)>);
+
+impl HigherVotes {
+    /// Has Raft step down for each of them, as if that candidate asked for this member's vote, until it is told to stop.
+    pub(crate) async fn step_down_for_each(mut self, raft: Raft, stop: CancellationToken) {
+        let stepping_down = async {
+            while let Some((vote, noted)) = self.0.recv().await {
+                // With the longest log there can be, no candidate is rejected for a shorter one.
+                let any_log = LogId::new(CommittedLeaderId::new(u64::MAX, u64::MAX), u64::MAX);
+                let _ = raft.vote(VoteRequest::new(vote, Some(any_log))).await;
+                let _ = noted.send(());
+            }
+        };
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = stepping_down => {}
+        }
+    }
+}
+
+/// Makes the connections.
+#[derive(Clone, Debug)]
+pub(crate) struct Network {
+    pub(crate) group: Arc<Group>,
+    pub(crate) channels: MemberChannels,
+    pub(crate) sent: Sent,
+    pub(crate) higher_votes: HigherVoteSender,
+    pub(crate) silence: Silence,
+}
+
+/// The connection to one member.
+#[derive(Debug)]
+pub(crate) struct Connection {
+    group: Arc<Group>,
+    channels: MemberChannels,
+    sent: Sent,
+    higher_votes: HigherVoteSender,
+    silence: Silence,
+    target: MemberId,
+    appends: Appends,
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = Connection;
+
+    async fn new_client(&mut self, target: u64, _: &EmptyNode) -> Connection {
+        Connection {
+            group: Arc::clone(&self.group),
+            channels: self.channels.clone(),
+            sent: self.sent.clone(),
+            higher_votes: self.higher_votes.clone(),
+            silence: self.silence.clone(),
+            target: MemberId::from_u64(target),
+            appends: Appends::default(),
+        }
+    }
+}
+
+type Failure<E = RaftError<u64>> = RPCError<u64, EmptyNode, E>;
+
+fn unreachable<E: Error>(status: &Status) -> Failure<E> {
+    match status.code() {
+        Code::Unavailable => Unreachable::new(status).into(),
+        _ => NetworkError::new(status).into(),
+    }
+}
+
+fn garbled(error: Malformed) -> Failure {
+    NetworkError::new(&error).into()
+}
+
+impl Connection {
+    fn client<E: Error>(
+        &self,
+    ) -> Result<
+        pb::member_service_client::MemberServiceClient<coffer_service::grpc::channel::Channel>,
+        Failure<E>,
+    > {
+        self.channels.raft(self.target).ok_or_else(|| {
+            let reason = AnyError::error(format!("the descriptor names no member {}", self.target));
+            Unreachable::from(reason).into()
+        })
+    }
+}
+
+type Refusal = StreamingError<TypeConfig, Fatal<u64>>;
+
+/// Whatever went wrong with a snapshot, the next attempt is not made at once.
+fn gone(reason: AnyError) -> Refusal {
+    Unreachable::from(reason).into()
+}
+
+/// Waits for the answer of a receiver that goes on taking pieces, unless Raft does not want it any more.
+async fn attended(
+    call: impl Future<Output = Result<tonic::Response<pb::StreamSnapshotResponse>, Status>>,
+    cancel: impl Future<Output = ReplicationClosed>,
+    sent: &AtomicU64,
+) -> Result<pb::StreamSnapshotResponse, Refusal> {
+    let (mut call, mut cancel) = (pin!(call), pin!(cancel));
+    let mut seen = (sent.load(Ordering::Relaxed), Instant::now());
+    loop {
+        tokio::select! {
+            answer = &mut call => {
+                let answer = answer.map_err(|status| gone(AnyError::new(&status)))?;
+                return Ok(answer.into_inner());
+            }
+            closed = &mut cancel => return Err(closed.into()),
+            () = tokio::time::sleep(STALL_LOOK) => {
+                let now = sent.load(Ordering::Relaxed);
+                if seen.0 != now {
+                    seen = (now, Instant::now());
+                } else if seen.1.elapsed() >= STALL_MAX {
+                    return Err(gone(AnyError::error("the receiver of a snapshot is stuck")));
+                }
+            }
+        }
+    }
+}
+
+/// Reads the messages of a snapshot, not much faster than they are taken, and counts them.
+fn read_ahead(
+    header: Header,
+    view: Arc<View>,
+    pieces: mpsc::Sender<pb::StreamSnapshotRequest>,
+    progress: Arc<AtomicU64>,
+) -> JoinHandle<Result<(), StoreError>> {
+    let counted = move |message: Vec<u8>| {
+        progress.fetch_add(1, Ordering::Relaxed);
+        pb::StreamSnapshotRequest { message: message.into() }
+    };
+    // A thread that waits for the receiver would hold up simulated time.
+    #[cfg(test)]
+    if crate::member::simulation::is_on() {
+        let reading = crate::member::simulation::read_ahead(header, view, pieces, counted);
+        return tokio::spawn(reading);
+    }
+    tokio::task::spawn_blocking(move || {
+        stream(&header, &view, |message| pieces.blocking_send(counted(message)).is_ok())
+    })
+}
+
+fn with_deadline<T>(message: T, option: &RPCOption) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(option.hard_ttl());
+    request
+}
+
+impl RaftNetwork<TypeConfig> for Connection {
+    async fn append_entries(
+        &mut self,
+        rpc: AppendEntriesRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<u64>, Failure> {
+        if self.silence.is_kept() {
+            let reason = AnyError::error("this leader gives way: the others cannot reach it");
+            return Err(Unreachable::from(reason).into());
+        }
+        let client = self.client()?;
+        let (channels, higher_votes) = (self.channels.clone(), self.higher_votes.clone());
+        let (target, me) = (self.target, self.group.me);
+        let send = |rpc: AppendEntriesRequest<TypeConfig>, within| {
+            let (mut client, channels, higher_votes) =
+                (client.clone(), channels.clone(), higher_votes.clone());
+            let mut request =
+                Request::new(pb::AppendRequest { message: encode_append(&rpc).into() });
+            request.set_timeout(within);
+            async move {
+                let answer = contained(client.append(request)).await?.into_inner();
+                let answer = decode_append_answer(&answer.message)
+                    .map_err(|error| Status::data_loss(error.to_string()))?;
+                match &answer {
+                    AppendEntriesResponse::HigherVote(vote) => higher_votes.tell(*vote, me).await,
+                    _ => channels.note_answer(target),
+                }
+                Ok(answer)
+            }
+        };
+        self.appends.send(rpc, send).await.map_err(|status| unreachable(&status))
+    }
+
+    async fn vote(
+        &mut self,
+        rpc: VoteRequest<u64>,
+        option: RPCOption,
+    ) -> Result<VoteResponse<u64>, Failure> {
+        let message = pb::VoteRequest { message: encode_vote_request(&rpc).into() };
+        let mut client = self.client()?;
+        let answer = contained(client.vote(with_deadline(message, &option))).await;
+        let answer = answer.map_err(|status| unreachable(&status))?.into_inner();
+        decode_vote_answer(&answer.message).map_err(garbled)
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: Snapshot,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<u64>, Refusal> {
+        let (Some(last), SnapshotData::Own(view)) = (snapshot.meta.last_log_id, *snapshot.snapshot)
+        else {
+            return Err(gone(AnyError::error("there is nothing in the snapshot to be sent")));
+        };
+        let Some(mut client) = self.channels.snapshots(self.target) else {
+            let reason = format!("the descriptor names no member {}", self.target);
+            return Err(gone(AnyError::error(reason)));
+        };
+        let membership = snapshot.meta.last_membership.clone();
+        let own_vote = vote;
+        let header = Header { cluster: self.group.cluster(), vote, last, membership };
+        let (pieces, taken) = mpsc::channel(PIECES_AHEAD);
+        let sent = Arc::new(AtomicU64::new(0));
+        let progress = Arc::clone(&sent);
+        // It ends with the call: then nobody takes pieces any more.
+        let reading = read_ahead(header, view, pieces, progress);
+        tracing::info!(member = %self.target, %last, "sending a snapshot");
+        let on_its_way = self.sent.began(self.target, last.index);
+        let call = contained(client.stream_snapshot(ReceiverStream::new(taken)));
+        let answer = attended(call, cancel, &sent).await;
+        drop(on_its_way);
+        // The receiver's half of the channel is gone by now, so this does not take long.
+        match reading.await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => {
+                let error = StorageIOError::read_snapshot(
+                    Some(snapshot.meta.signature()),
+                    AnyError::new(&error),
+                );
+                return Err(StorageError::from(error).into());
+            }
+            Err(error) => return Err(gone(AnyError::new(&error))),
+        }
+        let vote = decode_vote(&answer?.message).map_err(|error| gone(AnyError::new(&error)))?;
+        if vote > own_vote {
+            self.higher_votes.tell(vote, self.group.me).await;
+        }
+        tracing::info!(member = %self.target, %last, "the snapshot is taken");
+        Ok(SnapshotResponse { vote })
+    }
+
+    fn backoff(&self) -> Backoff {
+        Backoff::new(std::iter::repeat(UNREACHABLE_PAUSE))
+    }
+}

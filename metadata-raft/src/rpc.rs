@@ -1,0 +1,12 @@
+//! The gRPC services of a member.
+
+pub(crate) mod acts;
+pub(crate) mod admin;
+pub(crate) mod audit;
+pub(crate) mod cluster;
+pub(crate) mod directory;
+pub(crate) mod join;
+pub(crate) mod login;
+pub(crate) mod placement;
+pub(crate) mod presence;
+pub(crate) mod serve;

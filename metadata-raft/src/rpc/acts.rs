@@ -1,0 +1,224 @@
+//! What the audit log says of calls about files: which op or question did what to which of them.
+
+use coffer_model::access::Member;
+use coffer_model::bundle::{Outcomes, Payloads};
+use coffer_model::encoding::decode;
+use coffer_model::hash::{Hash, payload_hash};
+use coffer_model::id::InodeId;
+use coffer_model::object::{EntryKey, EntryLeaf, Object};
+use coffer_model::op::{Change, Op, Rejection};
+use coffer_service::observe::audit::{Act, Decision, Objects};
+
+use crate::audit::kind_name;
+use crate::rpc::directory::query::Question;
+use crate::rpc::login::LOGIN_UNFINISHED;
+
+/// The action of handing out content, or leave to fetch it.
+const READ: &str = "read";
+/// The action of any other question.
+const LIST: &str = "list";
+/// The action of finding out that no storage node has a good copy of a chunk any more.
+pub(crate) const LOSE_CHUNK: &str = "lose_chunk";
+/// People on an access list that are written down.
+const PEOPLE_MAX: usize = 100;
+/// A reason that has none of its own.
+const REFUSED: &str = "REFUSED";
+
+/// What administrators and newcomers change; each has the name of its method.
+const ADMINISTRATION: [&str; 6] =
+    ["change_descriptor", "change_layout", "give_order", "join", "list_events", "list_users"];
+
+/// The actions that a member counts from the start.
+pub(crate) fn actions() -> impl Iterator<Item = &'static str> {
+    Op::VERBS.into_iter().chain(ADMINISTRATION).chain([READ, LIST, LOGIN_UNFINISHED, LOSE_CHUNK])
+}
+
+/// What a submission is about to do, op by op, before anybody knows what comes of it.
+pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<Act> {
+    ops.iter().map(|op| act(op, payloads)).collect()
+}
+
+/// Who is on an access list that comes with an op. Of a very long one the beginning counts.
+fn listed(list: &Hash, payloads: &Payloads) -> Vec<[u8; 16]> {
+    let list = payloads.blobs.iter().find(|blob| payload_hash(blob) == *list);
+    let members: Option<Vec<Member>> = list.and_then(|list| decode("members", list).ok());
+    let ids = members
+        .into_iter()
+        .flatten()
+        .filter(|member| !member.is_revoked())
+        .map(|member| *member.principal.as_bytes());
+    ids.take(PEOPLE_MAX).collect()
+}
+
+/// What came of each op.
+pub(crate) fn with_outcomes(mut acts: Vec<Act>, outcomes: &Outcomes) -> Vec<Act> {
+    for (act, outcome) in acts.iter_mut().zip(outcomes) {
+        if let Err(rejection) = outcome {
+            let (decision, reason) = refusal(rejection);
+            (act.decision, act.reason) = (decision, Some(reason));
+        }
+    }
+    grouped(acts)
+}
+
+fn act(op: &Op, payloads: &Payloads) -> Act {
+    let named = |entry: &Change<EntryKey, EntryLeaf>| Objects {
+        within: Some(*entry.key.directory.as_bytes()),
+        ids: vec![*entry.leaf.inode.as_bytes()],
+        what: Some(kind_name(entry.leaf.kind)),
+        ..Objects::default()
+    };
+    let known = |id: &[u8; 16]| Objects { ids: vec![*id], ..Objects::default() };
+    let objects = match op {
+        Op::Create { entry, .. }
+        | Op::Remove { entry, .. }
+        | Op::Undelete { entry }
+        | Op::Renew { entry, .. } => named(entry),
+        Op::Rename { to, .. } | Op::Move { to, .. } => named(to),
+        Op::Commit { head, .. } => known(head.change.key.as_bytes()),
+        Op::Stage { staged, .. } => known(staged.key.inode.as_bytes()),
+        Op::SetAttrs { attrs } => known(attrs.key.as_bytes()),
+        Op::Require { inode, .. } | Op::CountDownload { inode } => known(inode.as_bytes()),
+        Op::Share { vault, .. } | Op::Revoke { vault } => {
+            Objects { people: listed(&vault.leaf.members, payloads), ..known(vault.key.as_bytes()) }
+        }
+        Op::Rekey { vault } => known(vault.key.as_bytes()),
+        Op::Register { vault, .. } | Op::RenewUser { vault, .. } => known(vault.key.as_bytes()),
+        Op::CreateGroup { vault, .. } => known(vault.key.as_bytes()),
+        Op::UpdateUser { .. }
+        | Op::OpenSession { .. }
+        | Op::CloseSession { .. }
+        | Op::SealSession { .. }
+        | Op::EndSessions => Objects::default(),
+    };
+    Act { action: op.verb(), decision: Decision::Allowed, reason: None, objects }
+}
+
+/// What a refused op is in the log, and why: by the reasons that refused calls have.
+const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
+    let reason = match rejection {
+        Rejection::Denied | Rejection::Restricted => return (Decision::Denied, "DENIED"),
+        Rejection::Conflict { .. }
+        | Rejection::InodeExists
+        | Rejection::AccessChanged
+        | Rejection::KeysStale => "VERSION_CONFLICT",
+        Rejection::NotFound => "NOT_FOUND",
+        Rejection::NotADirectory => "NOT_A_DIRECTORY",
+        Rejection::IsADirectory => "IS_A_DIRECTORY",
+        Rejection::NotEmpty => "DIRECTORY_NOT_EMPTY",
+        Rejection::IntoItself => "INTO_ITSELF",
+        Rejection::CrossHome => "OTHER_HOME",
+        Rejection::TooDeep => "TOO_DEEP",
+        Rejection::NameTaken => "NAME_TAKEN",
+        Rejection::InviteRequired => "INVITE_REQUIRED",
+        Rejection::QuotaExceeded => "QUOTA_EXCEEDED",
+        Rejection::ReceiptsExpired
+        | Rejection::Manifest
+        | Rejection::Payload
+        | Rejection::Invalid(_) => REFUSED,
+    };
+    (Decision::Failed, reason)
+}
+
+/// What a question asks for: content, or anything else, and of what.
+pub(crate) fn of_question(question: &Question) -> Act {
+    let (action, id) = match question {
+        Question::Walk { directory, want, .. } if want.to_slot > 0 => (READ, Some(directory)),
+        Question::Content { inode, .. } => (READ, Some(inode)),
+        Question::Walk { directory, .. } | Question::Trash { directory, .. } => {
+            (LIST, Some(directory))
+        }
+        Question::Holdings { name, .. } => (LIST, Some(&name.directory)),
+        Question::Whereabouts(inode)
+        | Question::Vaults { inode, .. }
+        | Question::Path(inode)
+        | Question::VaultsBelow(inode)
+        | Question::EarlierKeys { inode, .. }
+        | Question::Object(Object::Attrs(inode) | Object::Head(inode) | Object::Vault(inode)) => {
+            (LIST, Some(inode))
+        }
+        Question::Object(Object::Entry(key)) => (LIST, Some(&key.directory)),
+        Question::Object(_)
+        | Question::Moment(_)
+        | Question::Request(_)
+        | Question::Shared { .. }
+        | Question::Record { .. }
+        | Question::Principal { .. } => (LIST, None),
+    };
+    act_on(action, id)
+}
+
+/// Something that is done to one object, or to none.
+pub(crate) fn act_on(action: &'static str, id: Option<&InodeId>) -> Act {
+    let ids = id.map(|id| *id.as_bytes()).into_iter().collect();
+    let objects = Objects { ids, ..Objects::default() };
+    Act { action, decision: Decision::Allowed, reason: None, objects }
+}
+
+/// Files of a directory whose content is asked for along with their names.
+pub(crate) fn read_in(directory: &InodeId, files: Vec<[u8; 16]>) -> Act {
+    let objects = Objects { within: Some(*directory.as_bytes()), ids: files, ..Objects::default() };
+    Act { action: READ, decision: Decision::Allowed, reason: None, objects }
+}
+
+/// The names of a directory.
+pub(crate) fn list(directory: &InodeId) -> Act {
+    act_on(LIST, Some(directory))
+}
+
+/// One act for all objects that the same became of in the same place, in the order of the first ones.
+pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
+    let mut groups: Vec<Act> = Vec::with_capacity(1);
+    for act in acts {
+        let is_same = |other: &&mut Act| {
+            let of = |act: &Act| {
+                let Objects { within, what, people, .. } = &act.objects;
+                (act.action, act.decision, act.reason, *within, *what, people.clone())
+            };
+            of(other) == of(&act)
+        };
+        match groups.iter_mut().find(is_same) {
+            Some(group) => {
+                // Several questions are often about one thing.
+                let last = group.objects.ids.last().copied();
+                let more = act.objects.ids.into_iter().filter(|id| Some(*id) != last);
+                group.objects.ids.extend(more);
+            }
+            None => groups.push(act),
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    /// What is written down under a name of its own, and not under that of a method or an op.
+    const OTHERS: [&str; 7] = [READ, LIST, LOGIN_UNFINISHED, LOSE_CHUNK, "lost", "other", "seal"];
+
+    /// Goal: whoever writes rules or looks through the log finds every action on one page, and a new RPC or op cannot be left out.
+    #[test]
+    fn every_action_stands_in_the_format() {
+        let page = include_str!("../../docs/formats/audit.md");
+        let table = page.split("## Actions").nth(1).unwrap().split("\n## ").next().unwrap();
+        let rows = table.lines().filter(|line| line.starts_with("| "));
+        let named: BTreeSet<&str> =
+            rows.flat_map(|row| row.split('`').skip(1).step_by(2)).collect();
+        let metrics = coffer_service::observe::metrics::snake_case;
+        let methods: BTreeSet<String> = coffer_proto::methods()
+            .iter()
+            .map(|(path, _)| metrics(path.rsplit('/').next().unwrap()))
+            .collect();
+        let known = methods.iter().map(String::as_str).chain(Op::VERBS).chain(OTHERS);
+        let known: BTreeSet<&str> = known.collect();
+        let missing: Vec<_> = known.difference(&named).collect();
+        assert!(missing.is_empty(), "not in the tables of docs/formats/audit.md: {missing:?}");
+        let unknown: Vec<_> = named.difference(&known).collect();
+        assert!(unknown.is_empty(), "nothing writes these any more: {unknown:?}");
+    }
+}

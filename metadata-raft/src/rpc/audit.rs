@@ -1,0 +1,231 @@
+//! The audit service of a member: lines of its own log, as far as whoever asks may see them.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coffer_metadata_core::query;
+use coffer_model::access::EVERYBODY;
+use coffer_model::audit::EventQuery;
+use coffer_model::id::{MemberId, PrincipalId};
+use coffer_model::name::UserName;
+use coffer_model::signing::{PublicKey, Signature};
+use coffer_proto::v1::audit_service_client::AuditServiceClient;
+use coffer_proto::v1::audit_service_server::AuditService;
+use coffer_proto::{EVENT_FILTERS_MAX, EVENTS_PER_PAGE, v1 as pb};
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{Series, note, note_of};
+use serde::Deserialize;
+use tonic::{Code, Request, Response, Status};
+
+use crate::audit::search::{Wanted, page};
+use crate::audit::view::{Person, Sight, Viewer};
+use crate::context::{MemberContext, Route, authorised, invalid, reading, store_failed};
+use crate::raft::read_index::Reads;
+use crate::rpc::directory::query::inode;
+use crate::rpc::login::throttle::Guesses;
+use crate::storage::store::View;
+
+/// Lines on a page where the caller does not say.
+const PAGE_SIZE: u32 = 500;
+
+/// The audit service of one member.
+#[derive(Clone)]
+pub(crate) struct Audit {
+    pub(crate) context: MemberContext,
+    pub(crate) reads: Reads,
+    pub(crate) guesses: Arc<Guesses>,
+    /// Where the lines lie.
+    pub(crate) folder: PathBuf,
+}
+
+/// Whose ids stand in a line.
+#[derive(Deserialize)]
+struct By {
+    #[serde(default)]
+    principal: String,
+    #[serde(default)]
+    people: Vec<String>,
+}
+
+#[tonic::async_trait]
+impl AuditService for Audit {
+    async fn list_events(
+        &self,
+        request: Request<pb::ListEventsRequest>,
+    ) -> Result<Response<pb::ListEventsResponse>, Status> {
+        if let Some(member) = self.asked(&request.get_ref().member)?
+            && let Route::At(member) = self.context.forward_to(member, &request)?
+        {
+            let call =
+                |to, request| async move { AuditServiceClient::new(to).list_events(request).await };
+            return self.context.forward(member, request, call).await;
+        }
+        self.context.here()?;
+        let query = query_of(request.get_ref())?;
+        let signature = request.get_ref().signature.clone();
+        let name: Option<UserName> = match query.user.as_str() {
+            "" => None,
+            name => Some(name.parse().map_err(|error: coffer_model::name::NameError| {
+                invalid("NAME_INVALID", &error.to_string())
+            })?),
+        };
+        let administrator =
+            signature.map(|signature| self.administrator(&query, &signature)).transpose()?;
+        let proof = match &administrator {
+            Some(key) => {
+                // Whom it is about sees that somebody looked.
+                note(&request, |subject| {
+                    subject.principal = Some(hex::encode(key.as_bytes()));
+                    subject.object = name.as_ref().map(|name| format!("user {name}"));
+                });
+                None
+            }
+            None => Some(self.context.proof(&request)?),
+        };
+        let (note, folder) = (note_of(&request), self.folder.clone());
+        let guesses = Arc::clone(&self.guesses);
+        let me = self.context.group.me.to_string();
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        let answer = reading(move || {
+            let view = &confirmed.view;
+            let viewer = match &proof {
+                None => Viewer::Administrator,
+                Some(proof) => user(view, authorised(view, proof, &note)?, &guesses)?,
+            };
+            let person = match name {
+                None => None,
+                Some(name) => {
+                    let found = query::home_of(view, &name).map_err(store_failed)?;
+                    // Lines about a name that nobody has are those of attempts to use it.
+                    let principal = found.map(|(principal, _)| principal.to_string());
+                    let objects = objects(&name, &guesses);
+                    let principal = principal.unwrap_or_else(|| objects[0].clone());
+                    Some(Person { principal, objects })
+                }
+            };
+            let wanted = Wanted {
+                series: match query.series {
+                    1 => vec![Series::Reads],
+                    2 => vec![Series::Changes],
+                    _ => Series::ALL.to_vec(),
+                },
+                since_ms: query.since_ms,
+                until_ms: query.until_ms,
+                lines_max: lines_max(query.page_size),
+                token: query.page_token.clone(),
+            };
+            let sight = Sight { viewer, query, person };
+            let found = page(&folder, &wanted, |line| sight.show(line)).map_err(|error| {
+                tracing::error!(%error, "the cluster's audit log cannot be read");
+                let text = "the audit log of this metadata member cannot be read";
+                status(Code::Unavailable, "STORE_FAILED", text, &[])
+            })?;
+            let text = "the page token belongs to another listing";
+            let found = found.map_err(|_| invalid("PAGE_TOKEN", text))?;
+            let mut answer = pb::ListEventsResponse {
+                next_page_token: found.next.unwrap_or_default(),
+                member: me,
+                ..pb::ListEventsResponse::default()
+            };
+            for line in &found.lines {
+                let Ok(By { principal, people }) = serde_json::from_str(line) else { continue };
+                for principal in people.into_iter().chain([principal]) {
+                    if answer.names.contains_key(&principal) {
+                        continue;
+                    }
+                    let Ok(id) = principal.parse::<PrincipalId>() else { continue };
+                    if id == EVERYBODY {
+                        answer.names.insert(principal, "everybody".to_owned());
+                    } else if let Ok(Some(found)) = query::principal(view, &id) {
+                        answer.names.insert(principal, found.name);
+                    }
+                }
+            }
+            answer.events = found.lines;
+            Ok(answer)
+        });
+        Ok(Response::new(answer.await?))
+    }
+}
+
+/// What the log calls a name, with and without anybody who has it.
+fn objects(name: &UserName, guesses: &Guesses) -> [String; 2] {
+    [format!("user {name}"), guesses.hidden(name)]
+}
+
+/// A user as the one who asks.
+fn user(view: &View, principal: PrincipalId, guesses: &Guesses) -> Result<Viewer, Status> {
+    let found = query::principal(view, &principal).map_err(crate::context::query_refused)?;
+    // A session is a user's, whose name was checked when it was registered.
+    let name = found.and_then(|found| found.name.parse::<UserName>().ok());
+    let name = name.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", "no such user", &[]))?;
+    let home = query::home_of(view, &name).map_err(store_failed)?;
+    Ok(Viewer::User {
+        principal: principal.to_string(),
+        objects: objects(&name, guesses),
+        home: home.map(|(_, home)| home.to_string()).unwrap_or_default(),
+    })
+}
+
+impl Audit {
+    /// The other member whose lines are asked for.
+    fn asked(&self, member: &str) -> Result<Option<MemberId>, Status> {
+        let group = &self.context.group;
+        if member.is_empty() || group.me.to_string() == member {
+            return Ok(None);
+        }
+        let others = group.others();
+        let other = others.iter().find(|other| other.id.to_string() == member);
+        let text = "there is no metadata member with this id";
+        other
+            .map(|other| Some(other.id))
+            .ok_or_else(|| status(Code::NotFound, "NO_MEMBER", text, &[]))
+    }
+
+    /// The administrator who has signed the question.
+    fn administrator(
+        &self,
+        query: &EventQuery,
+        signed: &pb::AdministratorSignature,
+    ) -> Result<PublicKey, Status> {
+        let group = &self.context.group;
+        let key = <[u8; 32]>::try_from(signed.key.as_ref()).map(PublicKey::from_bytes);
+        let signature = <[u8; 64]>::try_from(signed.signature.as_ref()).map(Signature::from_bytes);
+        let (Ok(key), Ok(signature)) = (key, signature) else {
+            return Err(invalid("SIGNATURE_INVALID", "a key has 32 bytes and a signature 64"));
+        };
+        let is_named = group.descriptor().administrators.contains(&key);
+        let now_ms = group.clock.unix_ms();
+        if is_named && query.is_signed_by(&group.cluster(), &key, &signature, now_ms) {
+            return Ok(key);
+        }
+        let text = "the request is not signed by an administrator of the cluster, or was signed too long ago";
+        Err(status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]))
+    }
+}
+
+fn lines_max(asked: u32) -> usize {
+    let lines = if asked == 0 { PAGE_SIZE } else { asked.min(EVENTS_PER_PAGE) };
+    usize::try_from(lines).unwrap_or(1)
+}
+
+fn query_of(message: &pb::ListEventsRequest) -> Result<EventQuery, Status> {
+    if message.inodes.len() > EVENT_FILTERS_MAX || message.actions.len() > EVENT_FILTERS_MAX {
+        return Err(invalid("QUERIES", "events are asked for by at most 64 objects or actions"));
+    }
+    Ok(EventQuery {
+        member: message.member.clone(),
+        since_ms: message.since_ms,
+        until_ms: message.until_ms,
+        user: message.user.clone(),
+        inodes: message.inodes.iter().map(|id| inode(id)).collect::<Result<_, _>>()?,
+        trace_id: message.trace_id.clone(),
+        actions: message.actions.clone(),
+        refused: message.refused,
+        series: u32::try_from(message.series).unwrap_or(0),
+        page_token: message.page_token.clone(),
+        page_size: message.page_size,
+        signed_until_ms: message.signed_until_ms,
+    })
+}

@@ -1,0 +1,35 @@
+//! This member's signature under the revision of an answer, by which clients remember how far the log has come.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use coffer_model::encoding::encode;
+use coffer_model::position::Position;
+
+use crate::cluster::group::Group;
+
+/// Signs revisions. Many answers have the same one; it is signed once.
+pub(crate) struct Positions {
+    group: Arc<Group>,
+    latest: Mutex<(u64, Bytes)>,
+}
+
+impl Positions {
+    pub(crate) fn new(group: Arc<Group>) -> Self {
+        Self { group, latest: Mutex::default() }
+    }
+
+    /// The encoded position of a revision.
+    pub(crate) fn of(&self, revision: u64) -> Bytes {
+        let latest = || self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let (known, position) = latest().clone();
+        if known == revision && !position.is_empty() {
+            return position;
+        }
+        let Group { me, identity, .. } = &*self.group;
+        let position = Position::sign(&self.group.cluster(), *me, revision, identity.as_ref());
+        let position = Bytes::from(encode(&position));
+        *latest() = (revision, position.clone());
+        position
+    }
+}

@@ -1,0 +1,432 @@
+//! The login service: the server half of OPAQUE. Passwords never come here.
+//!
+//! Each first step, of a registration, a login or a recovery, is one guess for whoever makes it: with its answer an
+//! attacker can try one password against a record. So it is the first steps that are counted (`guesses`), and a
+//! login that ends well is taken out of the count again.
+
+pub(crate) mod opaque;
+pub(crate) mod throttle;
+
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use coffer_metadata_core::query;
+use coffer_metadata_core::state::{CORE_VERSION_CREDENTIALS, OpRef};
+use coffer_model::encoding::encode;
+use coffer_model::hash::Hash;
+use coffer_model::id::MemberId;
+use coffer_model::name::UserName;
+use coffer_model::session::CertificateHash;
+use coffer_proto::v1::login_service_client::LoginServiceClient;
+use coffer_proto::v1::login_service_server::LoginService;
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::caller::caller_of;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::observe::audit::{AuditLog, Decision, Event, Note, Subject, note_of};
+use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
+use tokio::time::interval;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Request, Response, Status};
+
+use crate::cluster::group::{ROLE, latest_descriptor};
+use crate::context::{MemberContext, Route, invalid, reading, store_failed};
+use crate::raft::proposer::Proposer;
+use crate::raft::read_index::Reads;
+use crate::rpc::login::opaque::{Attempt, CredentialId, Opaque, has_credential};
+use crate::rpc::login::throttle::Guesses;
+
+/// Logins between their two steps. One is a few hundred bytes.
+const ATTEMPTS_MAX: usize = 10_000;
+/// How long the second step may take after the first.
+const ATTEMPT_AGE_MAX: Duration = Duration::from_secs(60);
+/// How often it is looked which logins were not finished.
+const SWEEP_EVERY: Duration = Duration::from_secs(10);
+/// The action of a login that was begun and not finished.
+pub(crate) const LOGIN_UNFINISHED: &str = "login_unfinished";
+
+/// The login service of one member.
+#[derive(Clone)]
+pub(crate) struct Login {
+    pub(crate) context: MemberContext,
+    pub(crate) reads: Reads,
+    pub(crate) proposer: Proposer,
+    pub(crate) opaque: Arc<Opaque>,
+    pub(crate) attempts: Arc<Attempts>,
+    pub(crate) guesses: Arc<Guesses>,
+    pub(crate) counters: LoginCounters,
+}
+
+/// How logins end.
+#[derive(Clone)]
+pub(crate) struct LoginCounters {
+    finished: IntCounter,
+    unfinished: IntCounter,
+    limited: IntCounter,
+}
+
+impl LoginCounters {
+    pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
+        let outcomes = ["finished", "unfinished", "limited"];
+        let help = "Logins by their outcome; whoever has a wrong password begins one and does not finish it";
+        let [finished, unfinished, limited] =
+            metrics.counters("coffer_logins_total", help, "outcome", outcomes)?;
+        Ok(Self { finished, unfinished, limited })
+    }
+}
+
+fn client(channel: Channel) -> LoginServiceClient<Channel> {
+    LoginServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
+
+#[tonic::async_trait]
+impl LoginService for Login {
+    async fn start_registration(
+        &self,
+        request: Request<pb::StartRegistrationRequest>,
+    ) -> Result<Response<pb::StartRegistrationResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).start_registration(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (caller, note) = (caller_of(&request), note_of(&request));
+        let request = request.into_inner();
+        let name = user_name(&request.name)?;
+        self.count(&name, caller, &note)?;
+        // What comes next is signed for a time near log time, so that had better be now.
+        self.tick().await?;
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        let asked = name.clone();
+        let found = reading(move || {
+            let view = &confirmed.view;
+            let user = query::login_user(view, &asked).map_err(store_failed)?;
+            note_user(&note, &asked, user.is_some());
+            let has_credential = user.is_some_and(|user| has_credential(&user.login_record));
+            let version = query::core_version(view).map_err(store_failed)?;
+            let log_time_ms = query::log_time(view).map_err(store_failed)?.unix_ms();
+            // This member may not have taken up the last descriptor yet.
+            let descriptor = latest_descriptor(view).map_err(store_failed)?;
+            let is_open = descriptor.is_some_and(|descriptor| descriptor.open_registration);
+            Ok((has_credential, version >= CORE_VERSION_CREDENTIALS, log_time_ms, is_open))
+        });
+        let (has_credential, may_have, log_time_ms, open_registration) = found.await?;
+        let credential = match request.own_credential && may_have {
+            true => Some(CredentialId::generate().map_err(|_| no_randomness())?),
+            // With the key that all passwords once shared, the former ones could be tried again.
+            false if has_credential => {
+                let text = "this program is too old to change the password: use a newer one";
+                return Err(status(Code::FailedPrecondition, "CLIENT_TOO_OLD", text, &[]));
+            }
+            false => None,
+        };
+        let message = self.opaque.registration(&name, credential, &request.message);
+        Ok(Response::new(pb::StartRegistrationResponse {
+            message: message.map_err(|_| malformed())?.into(),
+            open_registration,
+            log_time_ms,
+            credential: credential.map(CredentialId::to_bytes).unwrap_or_default().into(),
+        }))
+    }
+
+    async fn get_keyring(
+        &self,
+        request: Request<pb::GetKeyringRequest>,
+    ) -> Result<Response<pb::GetKeyringResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).get_keyring(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (name, caller) = (user_name(&request.get_ref().name)?, caller_of(&request));
+        let note = note_of(&request);
+        // It opens only with the recovery code, or with a password that was guessed by a first step;
+        // counting it as one more keeps anybody from fetching it all day.
+        self.count(&name, caller, &note)?;
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        let answer = reading(move || {
+            let view = &confirmed.view;
+            let user = query::login_user(view, &name).map_err(store_failed)?;
+            let text = "there is no such user";
+            note_user(&note, &name, user.is_some());
+            let user = user.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", text, &[]))?;
+            let proof = query::op_proof(view, user.at).map_err(store_failed)?;
+            Ok(pb::GetKeyringResponse {
+                user_proof: encode(&proof).into(),
+                keyring: user.keyring.into(),
+                log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+            })
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn get_sealed_session(
+        &self,
+        request: Request<pb::GetSealedSessionRequest>,
+    ) -> Result<Response<pb::GetSealedSessionResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).get_sealed_session(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let bytes = <[u8; 32]>::try_from(request.get_ref().certificate_hash.as_ref());
+        let text = "a certificate hash has 32 bytes";
+        let hash = Hash::from_bytes(bytes.map_err(|_| invalid("HASH_INVALID", text))?);
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        let answer = reading(move || {
+            let view = &confirmed.view;
+            let session = CertificateHash::from_hash(hash);
+            let log_time = query::log_time(view).map_err(store_failed)?;
+            let found = query::sealed_session(view, &session).map_err(store_failed)?;
+            let text = "no sealed keys are kept for this session; log in again";
+            let found =
+                found.ok_or_else(|| status(Code::NotFound, "SESSION_UNKNOWN", text, &[]))?;
+            Ok(pb::GetSealedSessionResponse {
+                name: found.name,
+                sealed: found.sealed.into(),
+                ended: found.ended,
+                log_time_ms: log_time.unix_ms(),
+            })
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn start_login(
+        &self,
+        request: Request<pb::StartLoginRequest>,
+    ) -> Result<Response<pb::StartLoginResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).start_login(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (from, note) = (caller_of(&request), note_of(&request));
+        let request = request.into_inner();
+        let name = user_name(&request.name)?;
+        self.count(&name, from, &note)?;
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        let (opaque, asked) = (Arc::clone(&self.opaque), name.clone());
+        let (attempt, message, record) = reading(move || {
+            let user = query::login_user(&confirmed.view, &asked).map_err(store_failed)?;
+            note_user(&note, &asked, user.is_some());
+            let record = user.as_ref().map(|user| user.login_record.as_slice());
+            let (attempt, answer) =
+                opaque.login(&asked, record, &request.message).map_err(|_| malformed())?;
+            Ok((attempt, answer, user.map(|user| user.at)))
+        })
+        .await?;
+        let number = self.attempts.keep(Begun { name, from, attempt, record }, Instant::now())?;
+        let attempt = AttemptName { member: self.context.group.me, number };
+        Ok(Response::new(pb::StartLoginResponse {
+            message: message.into(),
+            attempt: attempt.to_bytes().into(),
+        }))
+    }
+
+    async fn finish_login(
+        &self,
+        request: Request<pb::FinishLoginRequest>,
+    ) -> Result<Response<pb::FinishLoginResponse>, Status> {
+        let name = AttemptName::parse(&request.get_ref().attempt).ok_or_else(attempt_gone)?;
+        // Only the member that began the attempt can finish it, and only while it leads: what it
+        // gives out has to be the user's present record.
+        let route = if name.member == self.context.group.me {
+            self.context.here()?
+        } else if self.context.group.member(name.member).is_some() {
+            self.context.forward_to(name.member, &request)?
+        } else {
+            return Err(attempt_gone());
+        };
+        if let Route::At(member) = route {
+            let call = |to, request| async move { client(to).finish_login(request).await };
+            return self.context.forward(member, request, call).await;
+        }
+        let note = note_of(&request);
+        let request = request.into_inner();
+        let now = Instant::now();
+        let begun = self.attempts.take(&name.number, now).ok_or_else(attempt_gone)?;
+        let (opaque, message) = (Arc::clone(&self.opaque), request.message);
+        let Begun { name, from, attempt, record } = begun;
+        note.add(|subject| subject.object = Some(self.object(&name, record.is_some())));
+        let proven = opaque.finish(&name, attempt, &message);
+        let Some(record) = record.filter(|_| proven.is_ok()) else {
+            let text = "wrong user name or password";
+            return Err(status(Code::Unauthenticated, "WRONG_PASSWORD", text, &[]));
+        };
+        self.guesses.forgive(&name, from);
+        self.counters.finished.inc();
+        // A session is opened next, for a time near log time.
+        if self.tick().await.is_err() {
+            return Err(attempt_gone());
+        }
+        let confirmed = self.reads.view().await.map_err(|_| attempt_gone())?;
+        let answer = reading(move || {
+            let view = &confirmed.view;
+            let user = query::login_user(view, &name).map_err(store_failed)?;
+            // The password was changed in between: the proof is for a record that is gone.
+            let user = user.filter(|user| user.at == record).ok_or_else(attempt_gone)?;
+            let proof = query::op_proof(view, user.at).map_err(store_failed)?;
+            Ok(pb::FinishLoginResponse {
+                user_proof: encode(&proof).into(),
+                keyring: user.keyring.into(),
+                log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+            })
+        });
+        Ok(Response::new(answer.await?))
+    }
+}
+
+impl Login {
+    /// Counts a first step, or refuses it.
+    fn count(&self, name: &UserName, from: Option<IpAddr>, note: &Note) -> Result<(), Status> {
+        // Until it is known that somebody has the name.
+        note.add(|subject| subject.object = Some(self.guesses.hidden(name)));
+        let counted = self.guesses.count(name, from, self.context.group.clock.unix_ms());
+        counted.inspect_err(|_| self.counters.limited.inc())
+    }
+
+    /// What the audit log says that a login is about.
+    fn object(&self, name: &UserName, is_known: bool) -> String {
+        if is_known { format!("user {name}") } else { self.guesses.hidden(name) }
+    }
+
+    /// Writes down the logins that were begun and not finished in time, until it is told to stop.
+    pub(crate) async fn watch_attempts(self, audit: AuditLog, stop: CancellationToken) {
+        let mut tick = interval(SWEEP_EVERY);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = tick.tick() => {}
+            }
+            for Begun { name, from, record, .. } in self.attempts.sweep() {
+                self.counters.unfinished.inc();
+                let object = Some(self.object(&name, record.is_some()));
+                audit.write(Event {
+                    from: from.map(|from| from.to_string()),
+                    subject: Subject { object, ..Subject::default() },
+                    decision: Decision::Failed,
+                    ..Event::of_process(ROLE, LOGIN_UNFINISHED)
+                });
+            }
+        }
+    }
+
+    async fn tick(&self) -> Result<(), Status> {
+        self.proposer.tick().await.map_err(|error| self.context.propose_refused(error))
+    }
+}
+
+/// Names are written down only where somebody has them.
+fn note_user(note: &Note, name: &UserName, is_known: bool) {
+    if is_known {
+        note.add(|subject| subject.object = Some(format!("user {name}")));
+    }
+}
+
+fn user_name(text: &str) -> Result<UserName, Status> {
+    text.parse().map_err(|error: coffer_model::name::NameError| invalid("NAME", &error.to_string()))
+}
+
+fn no_randomness() -> Status {
+    status(Code::Internal, "NO_RANDOMNESS", "the system gave no random bytes", &[])
+}
+
+fn malformed() -> Status {
+    invalid("LOGIN_MESSAGE", "the message is not one of the login protocol")
+}
+
+/// The attempt is not known here (any more): the login has to begin again.
+fn attempt_gone() -> Status {
+    let text = "this login took too long, or its server changed: begin it again";
+    status(Code::FailedPrecondition, "LOGIN_EXPIRED", text, &[])
+}
+
+/// What names an attempt: the member that began it, little-endian, and a random number.
+struct AttemptName {
+    member: MemberId,
+    number: [u8; 16],
+}
+
+impl AttemptName {
+    fn to_bytes(&self) -> Vec<u8> {
+        [self.member.as_u64().to_le_bytes().as_slice(), &self.number].concat()
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let (member, number) = bytes.split_first_chunk::<8>()?;
+        let member = MemberId::from_u64(u64::from_le_bytes(*member));
+        Some(Self { member, number: number.try_into().ok()? })
+    }
+}
+
+/// A login after its first step.
+pub(crate) struct Begun {
+    name: UserName,
+    /// Where it was begun.
+    from: Option<IpAddr>,
+    attempt: Attempt,
+    /// The op that set the record the answer was made of; none where there is no such user.
+    record: Option<OpRef>,
+}
+
+/// Logins between their two steps; bounded, in memory only.
+#[derive(Default)]
+pub(crate) struct Attempts(Mutex<HashMap<[u8; 16], (Begun, Instant)>>);
+
+impl Attempts {
+    fn keep(&self, begun: Begun, now: Instant) -> Result<[u8; 16], Status> {
+        let mut number = [0; 16];
+        getrandom::fill(&mut number).map_err(|_| no_randomness())?;
+        let mut attempts = self.lock();
+        if attempts.len() >= ATTEMPTS_MAX {
+            attempts
+                .retain(|_, (_, since)| now.saturating_duration_since(*since) < ATTEMPT_AGE_MAX);
+        }
+        if attempts.len() >= ATTEMPTS_MAX {
+            let text = "too many logins are under way; try again shortly";
+            let retry = Duration::from_secs(5);
+            return Err(status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], retry));
+        }
+        attempts.insert(number, (begun, now));
+        Ok(number)
+    }
+
+    /// Takes an attempt out: it is good for one proof.
+    fn take(&self, number: &[u8; 16], now: Instant) -> Option<Begun> {
+        let (begun, since) = self.lock().remove(number)?;
+        (now.saturating_duration_since(since) < ATTEMPT_AGE_MAX).then_some(begun)
+    }
+
+    /// Takes out what is too old.
+    fn sweep(&self) -> Vec<Begun> {
+        let now = Instant::now();
+        let is_old = |_: &_, (_, since): &mut (Begun, Instant)| {
+            now.saturating_duration_since(*since) >= ATTEMPT_AGE_MAX
+        };
+        self.lock().extract_if(is_old).map(|(_, (begun, _))| begun).collect()
+    }
+
+    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 16], (Begun, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    #[test]
+    fn an_attempts_name_is_read_strictly() {
+        let name = AttemptName { member: MemberId::from_u64(3), number: [7; 16] };
+        let bytes = name.to_bytes();
+        let read = AttemptName::parse(&bytes).unwrap();
+        assert_eq!((read.member, read.number), (name.member, name.number));
+        assert!(AttemptName::parse(&bytes[1..]).is_none());
+        assert!(AttemptName::parse(&[bytes.as_slice(), &[0]].concat()).is_none());
+        assert!(AttemptName::parse(&[]).is_none());
+    }
+}

@@ -1,0 +1,153 @@
+//! What storage nodes ask about chunks: which ones they should hold, and which they may forget. And what
+//! they say: that they hold their share.
+
+use coffer_metadata_core::state::Layouts;
+use coffer_metadata_core::{Table, Tables, query};
+use coffer_model::encoding::encode;
+use coffer_model::hash::Hash;
+use coffer_model::id::{ChunkId, NodeId};
+use coffer_model::log::ChunkRow;
+use coffer_model::merkle::leaf_hash;
+use coffer_model::session::CertificateHash;
+use coffer_model::share::{RELEASE_CHUNKS_MAX, Release};
+use coffer_model::signing::{Domain, PublicKey, Signer};
+use coffer_proto::internal as pb;
+use coffer_service::grpc::status::status;
+use tonic::{Code, Status};
+
+use crate::cluster::group::Group;
+use crate::context::{invalid, store_failed};
+use crate::storage::store::View;
+
+/// The most rows in one answer.
+const ROWS_MAX: u32 = 10_000;
+/// The most sessions that are looked at for one question.
+const SESSIONS_MAX: usize = coffer_proto::SESSIONS_PER_FEED;
+
+/// The layouts by which nodes hold chunks.
+pub(crate) fn layouts(view: &View) -> Result<Layouts, Status> {
+    query::layouts(view).map_err(store_failed)?.ok_or_else(|| {
+        status(Code::Unavailable, "NO_CLUSTER", "the cluster is not formed yet", &[])
+    })
+}
+
+pub(crate) fn feed(
+    view: &View,
+    node: NodeId,
+    message: &pb::ReadFeedRequest,
+) -> Result<pb::ReadFeedResponse, Status> {
+    let layouts = layouts(view)?;
+    let limit = limit(message.limit);
+    let (rows, next, more) =
+        query::feed(view, &layouts.layouts, node, message.after, limit).map_err(store_failed)?;
+    let end = query::feed_position(view).map_err(store_failed)?;
+    let (ended_sessions, void_tickets) = look_up(view, &message.sessions)?;
+    Ok(pb::ReadFeedResponse {
+        rows: rows.iter().map(row).collect(),
+        // Who has followed further than there are rows has followed another log.
+        next: next.min(end),
+        more,
+        log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+        ended_sessions,
+        void_tickets,
+    })
+}
+
+/// Which of the sessions that a node serves are not open any more, or never were, by their places; and which tickets of the others
+/// do not count.
+pub(crate) fn look_up(
+    view: &View,
+    sessions: &[pb::ServedSession],
+) -> Result<(Vec<u32>, Vec<pb::VoidTickets>), Status> {
+    let (mut ended, mut void) = (Vec::new(), Vec::new());
+    for (place, session) in (0..).zip(sessions.iter().take(SESSIONS_MAX)) {
+        let certificate: Result<[u8; 32], _> = session.certificate.as_ref().try_into();
+        let key: Result<[u8; 32], _> = session.key.as_ref().try_into();
+        let (Ok(certificate), Ok(key)) = (certificate, key) else {
+            return Err(invalid("MALFORMED", "a certificate's hash and a key have 32 bytes each"));
+        };
+        let certificate = CertificateHash::from_hash(Hash::from_bytes(certificate));
+        let open = query::session(view, &certificate, &PublicKey::from_bytes(key));
+        let Some(principal) = open.map_err(store_failed)? else {
+            ended.push(place);
+            continue;
+        };
+        let until_ms = query::void_tickets(view, &principal).map_err(store_failed)?;
+        if until_ms > 0 {
+            void.push(pb::VoidTickets { session: place, until_ms });
+        }
+    }
+    Ok((ended, void))
+}
+
+pub(crate) fn rows(
+    view: &View,
+    node: NodeId,
+    message: &pb::ReadRowsRequest,
+) -> Result<pb::ReadRowsResponse, Status> {
+    let layouts = layouts(view)?;
+    let after = match message.after_chunk.as_ref() {
+        [] => None,
+        bytes => Some(ChunkId::try_from(bytes).map_err(|_| chunk_invalid())?),
+    };
+    let limit = limit(message.limit);
+    let (rows, next) = query::rows_of(view, &layouts.layouts, node, after.as_ref(), limit)
+        .map_err(store_failed)?;
+    Ok(pb::ReadRowsResponse {
+        rows: rows.iter().map(row).collect(),
+        next_chunk: next.map(|chunk| chunk.as_bytes().to_vec().into()).unwrap_or_default(),
+        log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+        feed_position: query::feed_position(view).map_err(store_failed)?,
+        layout_version: layouts.in_force().version(),
+    })
+}
+
+/// This member's word on which of the chunks a node need not keep, from the state as it has it here:
+/// whoever asks a majority of members needs no more.
+pub(crate) fn release(
+    view: &View,
+    group: &Group,
+    node: NodeId,
+    message: &pb::ReleaseChunksRequest,
+) -> Result<pb::ReleaseChunksResponse, Status> {
+    if message.chunk_ids.len() > RELEASE_CHUNKS_MAX {
+        return Err(invalid("TOO_MANY_CHUNKS", "one call asks about at most 4096 chunks"));
+    }
+    let asked = message.chunk_ids.iter().map(|id| ChunkId::try_from(id.as_ref()));
+    let asked: Vec<ChunkId> = asked.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
+    if !asked.windows(2).all(|pair| pair[0] < pair[1]) {
+        return Err(invalid("CHUNK_ID_INVALID", "chunk ids come in ascending order, each once"));
+    }
+    // What another log has named is not for this one to release, nor for a member that is behind.
+    let chunks = match &message.mark {
+        Some(mark) if !has_entry(view, mark)? => Vec::new(),
+        _ => query::releasable(view, &layouts(view)?, node, &asked).map_err(store_failed)?,
+    };
+    let time = query::log_time(view).map_err(store_failed)?;
+    let release = Release { member: group.me, node, time, chunks };
+    let release = encode(&release);
+    let signature = group.identity.sign(Domain::Release, &group.cluster(), &release);
+    Ok(pb::ReleaseChunksResponse {
+        release: release.into(),
+        signature: signature.as_bytes().to_vec().into(),
+    })
+}
+
+/// Whether the log has this entry.
+fn has_entry(view: &View, mark: &pb::LogMark) -> Result<bool, Status> {
+    let entry = view.get(Table::Log, &mark.sequence.to_be_bytes()).map_err(store_failed)?;
+    Ok(entry.is_some_and(|entry| leaf_hash(&entry)[..] == mark.leaf[..]))
+}
+
+fn limit(asked: u32) -> usize {
+    let limit = if asked == 0 { ROWS_MAX } else { asked.min(ROWS_MAX) };
+    usize::try_from(limit).unwrap_or(usize::MAX)
+}
+
+fn row(row: &ChunkRow) -> pb::FeedRow {
+    pb::FeedRow { chunk_id: row.chunk.as_bytes().to_vec().into(), length: row.length }
+}
+
+fn chunk_invalid() -> Status {
+    invalid("CHUNK_ID_INVALID", "a chunk id has 32 bytes")
+}

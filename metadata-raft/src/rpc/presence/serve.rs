@@ -1,0 +1,564 @@
+//! What people's machines ask of the leader, and who may see which of them: a machine is there for its own user, for everybody
+//! to whom that user gives access to something, and, if it is visible, for all.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coffer_metadata_core::query::{self, ReadsAs};
+use coffer_model::access::EVERYBODY;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::UserName;
+use coffer_model::session::SessionProof;
+use coffer_model::signing::PublicKey;
+use coffer_model::text::one_line;
+use coffer_proto::internal::ServedSession;
+use coffer_proto::v1::peers_service_client::PeersServiceClient;
+use coffer_proto::v1::peers_service_server::PeersService;
+use coffer_proto::{
+    ADDRESSES_PER_PEER, FILES_PER_FIND, FILES_PER_PEER, PAGE_SIZE_MAX, SESSIONS_PER_FEED, v1 as pb,
+};
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::{Note, note_of};
+use coffer_service::tls::peer_certificate::names_session;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use tokio::sync::broadcast::error::RecvError;
+use tokio::sync::mpsc;
+use tokio::time::{sleep, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status};
+
+use super::{About, FileVersion, Moment, Peer, Presence};
+use crate::context::{MemberContext, Route, authorised, busy, invalid, reading, store_failed};
+use crate::raft::read_index::Reads;
+use crate::rpc::placement::look_up;
+use crate::storage::store::View;
+
+/// The longest name of a machine.
+const DEVICE_BYTES_MAX: usize = 64;
+/// The longest address.
+const ADDRESS_BYTES_MAX: usize = 64;
+/// The longest certificate.
+const CERTIFICATE_BYTES_MAX: usize = 2048;
+/// Machines beyond those that fetch a file which are named because they have it whole.
+const WHOLE_MAX: usize = 4;
+/// Changes are told no more often than this.
+const TELL_EVERY: Duration = Duration::from_millis(200);
+/// Who watches is looked at so often, also where nothing changes: the session may have ended, or access been lost.
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// How long a member that is to stop, or leads no more, may go on with a stream.
+const STOP_WITHIN: Duration = Duration::from_millis(500);
+/// People who can watch at a time.
+const WATCHERS_MAX: usize = 10_000;
+
+/// The peers service of one member.
+#[derive(Clone)]
+pub(crate) struct PeerCalls {
+    context: MemberContext,
+    reads: Reads,
+    presence: Arc<Presence>,
+}
+
+/// Who calls, as of a view of the state.
+struct Caller {
+    view: View,
+    principal: PrincipalId,
+}
+
+fn client(
+    channel: coffer_service::grpc::channel::Channel,
+) -> PeersServiceClient<coffer_service::grpc::channel::Channel> {
+    PeersServiceClient::new(channel)
+}
+
+fn of_gateways() -> Status {
+    let text = "gateways answer this, for users who log in there";
+    status(Code::Unimplemented, "UNSUPPORTED", text, &[])
+}
+
+fn file(version: &pb::VersionOfFile) -> Result<FileVersion, Status> {
+    let inode = InodeId::try_from(&version.inode[..]);
+    Ok((inode.map_err(|_| invalid("INODE", "an inode id has 16 bytes"))?, version.version))
+}
+
+impl PeerCalls {
+    pub(crate) fn new(context: MemberContext, reads: Reads, presence: Arc<Presence>) -> Self {
+        Self { context, reads, presence }
+    }
+
+    fn moment(&self) -> Moment {
+        let term = self.context.leadership.raft.metrics().borrow().current_term;
+        Moment { term, now: Instant::now() }
+    }
+
+    /// The session of a call, which is open.
+    async fn caller(&self, proof: SessionProof, note: Note) -> Result<Caller, Status> {
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        reading(move || {
+            let principal = authorised(&confirmed.view, &proof, &note)?;
+            Ok(Caller { view: confirmed.view, principal })
+        })
+        .await
+    }
+
+    /// The machines that the session may see, by what names them.
+    async fn seen_by(
+        &self,
+        proof: SessionProof,
+        note: Note,
+    ) -> Result<(BTreeMap<String, pb::Peer>, bool), Status> {
+        let caller = self.caller(proof, note).await?;
+        let (peers, incomplete) = self.presence.all(self.moment());
+        let seen = reading(move || {
+            let sight = Sight::of(&caller)?;
+            let mut seen = BTreeMap::new();
+            for peer in peers {
+                if sight.sees(&peer) && is_logged_in(&caller.view, &peer)? {
+                    let peer = told(&peer);
+                    seen.insert(peer.id.clone(), peer);
+                }
+            }
+            Ok(seen)
+        });
+        Ok((seen.await?, incomplete))
+    }
+
+    /// Tells what changes, until nobody listens or this member does not lead.
+    async fn tell(
+        self,
+        (proof, note): (SessionProof, Note),
+        messages_only: bool,
+        to: mpsc::Sender<Result<pb::WatchPeersResponse, Status>>,
+    ) {
+        let mut changes = self.presence.changes.subscribe();
+        let mut messages = self.presence.messages.subscribe();
+        let mut known = BTreeMap::new();
+        let mut looked = None::<Instant>;
+        let own = match self.caller(proof.clone(), note.clone()).await {
+            Ok(caller) => caller.principal,
+            Err(refusal) => return drop(to.send(Err(refusal)).await),
+        };
+        let Some(_watching) = self.presence.watching(own) else {
+            return drop(to.send(Err(busy())).await);
+        };
+        loop {
+            let leads = self.context.leadership.is_mine() && self.context.here().is_ok();
+            if !leads {
+                return drop(to.send(Err(self.context.not_leader(None))).await);
+            }
+            let is_due = looked.is_none_or(|looked| looked.elapsed() >= LOOK_EVERY);
+            if is_due || !messages_only && changes.has_changed().unwrap_or(false) {
+                changes.mark_unchanged();
+                let seen = if messages_only {
+                    self.caller(proof.clone(), note.clone()).await.map(|_| BTreeMap::new())
+                } else {
+                    self.seen_by(proof.clone(), note.clone()).await.map(|(seen, _)| seen)
+                };
+                let seen = match seen {
+                    Ok(seen) => seen,
+                    Err(refusal) => return drop(to.send(Err(refusal)).await),
+                };
+                let mut news = difference(&known, &seen);
+                if looked.is_none() {
+                    // So that who watches knows that this is all.
+                    news.push(pb::WatchPeersResponse::default());
+                }
+                (known, looked) = (seen, Some(Instant::now()));
+                for event in news {
+                    if to.send(Ok(event)).await.is_err() {
+                        return;
+                    }
+                }
+                sleep(TELL_EVERY).await;
+            }
+            let news = tokio::select! {
+                () = to.closed() => return,
+                _ = changes.changed(), if !messages_only => continue,
+                news = timeout(STOP_WITHIN, messages.recv()) => news,
+            };
+            let from = match news {
+                Ok(Ok((from, recipient))) if recipient == own => from,
+                // Some were missed; whoever looks finds them.
+                Ok(Err(RecvError::Lagged(_))) => own,
+                Ok(_) | Err(_) => continue,
+            };
+            let view = self.reads.local();
+            let name = reading(move || name_of(&view, &from)).await.unwrap_or_default();
+            let event = pb::WatchPeersResponse {
+                event: pb::watch_peers_response::Event::Message.into(),
+                peer: None,
+                from: name,
+            };
+            if to.send(Ok(event)).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+fn difference(
+    known: &BTreeMap<String, pb::Peer>,
+    seen: &BTreeMap<String, pb::Peer>,
+) -> Vec<pb::WatchPeersResponse> {
+    use pb::watch_peers_response::Event;
+    let event = |event: Event, peer: &pb::Peer| pb::WatchPeersResponse {
+        event: event.into(),
+        peer: Some(peer.clone()),
+        from: String::new(),
+    };
+    let gone = known.iter().filter(|(id, _)| !seen.contains_key(*id));
+    let mut news: Vec<_> = gone.map(|(_, peer)| event(Event::Left, peer)).collect();
+    for (id, peer) in seen {
+        match known.get(id) {
+            None => news.push(event(Event::Joined, peer)),
+            Some(former) if former != peer => news.push(event(Event::Changed, peer)),
+            Some(_) => {}
+        }
+    }
+    news
+}
+
+/// Whose machines somebody sees.
+struct Sight {
+    own: PrincipalId,
+    /// Who gives them access to something, or publishes.
+    sharers: BTreeSet<PrincipalId>,
+}
+
+impl Sight {
+    fn of(caller: &Caller) -> Result<Self, Status> {
+        let mut sharers = query::sharers(&caller.view, &caller.principal).map_err(store_failed)?;
+        sharers.extend(query::sharers(&caller.view, &EVERYBODY).map_err(store_failed)?);
+        Ok(Self { own: caller.principal, sharers })
+    }
+
+    fn sees(&self, peer: &Peer) -> bool {
+        let is_open = || peer.about.visible || self.sharers.contains(&peer.user);
+        peer.user == self.own || !peer.about.hidden && is_open()
+    }
+}
+
+/// A machine whose session was closed cannot announce that it leaves.
+fn is_logged_in(view: &View, peer: &Peer) -> Result<bool, Status> {
+    let key = PublicKey::from_bytes(peer.about.session_key);
+    Ok(query::session(view, &peer.session, &key).map_err(store_failed)?.is_some())
+}
+
+fn name_of(view: &View, user: &PrincipalId) -> Result<String, Status> {
+    let found = query::principal(view, user).map_err(crate::context::query_refused)?;
+    Ok(found.map(|found| found.name).unwrap_or_default())
+}
+
+fn told(peer: &Peer) -> pb::Peer {
+    let About { name, device, addresses, free_bytes, .. } = peer.about.clone();
+    let seconds = i64::try_from(peer.since_ms / 1000).unwrap_or_default();
+    let nanos = i32::try_from(peer.since_ms % 1000 * 1_000_000).unwrap_or_default();
+    pb::Peer {
+        user: name,
+        device,
+        since: Some(prost_types::Timestamp { seconds, nanos }),
+        addresses,
+        free_bytes,
+        id: peer.id().to_string(),
+    }
+}
+
+#[tonic::async_trait]
+impl PeersService for PeerCalls {
+    async fn heartbeat(
+        &self,
+        request: Request<pb::HeartbeatRequest>,
+    ) -> Result<Response<pb::HeartbeatResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).heartbeat(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        let message = request.into_inner();
+        let is_too_long = message.device.len() > DEVICE_BYTES_MAX
+            || message.certificate.len() > CERTIFICATE_BYTES_MAX
+            || message.addresses.len() > ADDRESSES_PER_PEER
+            || message.addresses.iter().any(|address| address.len() > ADDRESS_BYTES_MAX)
+            || message.files.len() > FILES_PER_PEER;
+        if is_too_long || message.certificate.is_empty() {
+            let text = "a peer has a certificate of at most 2 KiB, a name of at most 64 bytes, 8 addresses and 1,024 files";
+            return Err(invalid("ARGUMENT_INVALID", text));
+        }
+        let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
+        let (session, session_key) = (proof.certificate, *proof.key.as_bytes());
+        if !message.leaving && !names_session(&message.certificate, &session) {
+            // Otherwise somebody could pass off the machine of another user as the own one.
+            let text = "the certificate of a peer names the session that it takes part with";
+            return Err(invalid("ARGUMENT_INVALID", text));
+        }
+        let caller = self.caller(proof, note).await?;
+        let (now_ms, at) = (self.context.group.clock.unix_ms(), self.moment());
+        if message.leaving {
+            self.presence.leave(at, &session);
+            return Ok(Response::new(pb::HeartbeatResponse {
+                known: true,
+                next_ms: 0,
+                time_ms: now_ms,
+            }));
+        }
+        let (view, who) = (caller.view, caller.principal);
+        let name = reading(move || name_of(&view, &who)).await?;
+        let about = About {
+            name,
+            session_key,
+            device: one_line(&message.device).into_owned(),
+            certificate: message.certificate.into(),
+            addresses: message.addresses.iter().map(|it| one_line(it).into_owned()).collect(),
+            visible: message.visible && !message.hidden,
+            hidden: message.hidden,
+            free_bytes: message.free_bytes,
+        };
+        let files = message.files_changed.then_some(files);
+        let noted = self.presence.heartbeat(at, now_ms, (session, who), about, files);
+        let (known, next) = noted.map_err(|_| {
+            let text = "a user has at most 16 peers online, and a cluster 10,000";
+            status(Code::ResourceExhausted, "TOO_MANY_PEERS", text, &[])
+        })?;
+        let next_ms = u32::try_from(next.as_millis()).unwrap_or(u32::MAX);
+        Ok(Response::new(pb::HeartbeatResponse { known, next_ms, time_ms: now_ms }))
+    }
+
+    async fn list_peers(
+        &self,
+        request: Request<pb::ListPeersRequest>,
+    ) -> Result<Response<pb::ListPeersResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).list_peers(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        let message = request.into_inner();
+        let (seen, incomplete) = self.seen_by(proof, note).await?;
+        let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
+        let token = &message.page_token;
+        if !token.is_empty() && !token.rsplit_once('/').is_some_and(|(_, id)| is_id(id)) {
+            return Err(invalid("PAGE_TOKEN_INVALID", "the page token is not from this listing"));
+        }
+        // What is given out is in one order, and the token says where to go on.
+        let place = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
+        let mut peers: Vec<pb::Peer> = seen.into_values().collect();
+        peers.sort_by_cached_key(place);
+        peers.retain(|peer| message.page_token.is_empty() || place(peer) > message.page_token);
+        let size = if message.page_size == 0 {
+            PAGE_SIZE_MAX
+        } else {
+            message.page_size.min(PAGE_SIZE_MAX)
+        };
+        let size = usize::try_from(size).unwrap_or(1);
+        let is_last = peers.len() <= size;
+        peers.truncate(size);
+        let next_page_token = peers.last().filter(|_| !is_last).map(place).unwrap_or_default();
+        Ok(Response::new(pb::ListPeersResponse { peers, next_page_token, incomplete }))
+    }
+
+    type WatchPeersStream = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
+
+    async fn watch_peers(
+        &self,
+        request: Request<pb::WatchPeersRequest>,
+    ) -> Result<Response<Self::WatchPeersStream>, Status> {
+        // A stream is not passed on: whoever asks goes to the leader.
+        match self.context.to_leader(&request)? {
+            Route::Here => {}
+            Route::At(leader) => return Err(self.context.not_leader(Some(leader))),
+        }
+        if self.presence.messages.receiver_count() >= WATCHERS_MAX {
+            return Err(busy());
+        }
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        let messages_only = request.get_ref().messages_only;
+        let (to, events) = mpsc::channel(16);
+        tokio::spawn(self.clone().tell((proof, note), messages_only, to));
+        Ok(Response::new(ReceiverStream::new(events).boxed()))
+    }
+
+    async fn find_sources(
+        &self,
+        request: Request<pb::FindSourcesRequest>,
+    ) -> Result<Response<pb::FindSourcesResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).find_sources(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        let message = request.into_inner();
+        if message.files.len() > FILES_PER_FIND {
+            return Err(invalid("QUERIES", "sources are asked for of at most 64 files"));
+        }
+        let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
+        let session = proof.certificate;
+        let caller = self.caller(proof, note).await?;
+        let (presence, at) = (Arc::clone(&self.presence), self.moment());
+        let answer = reading(move || {
+            let own = presence.of(at, &session).map(|peer| peer.id().as_bytes().to_vec());
+            let mut answer = pb::FindSourcesResponse {
+                own: own.unwrap_or_default().into(),
+                ..Default::default()
+            };
+            let mut places = BTreeMap::new();
+            for file in files {
+                let (view, who) = (&caller.view, caller.principal);
+                let mut found = pb::SourcesOfFile::default();
+                if query::may_read(view, who, &file.0).map_err(store_failed)?.is_some() {
+                    let sources = presence.sources(at, &session, file, message.fetching);
+                    let may_know = |peer: &Peer| serves(view, who, peer, &file.0);
+                    let (fetching, whole) = (sources.fetching, sources.whole);
+                    found.fetching =
+                        named(&mut answer.sources, &mut places, fetching, usize::MAX, may_know)?;
+                    found.whole =
+                        named(&mut answer.sources, &mut places, whole, WHOLE_MAX, may_know)?;
+                    found.downloads = query::downloads(view, &file.0).map_err(store_failed)?;
+                }
+                answer.files.push(found);
+            }
+            Ok(answer)
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn check_sessions(
+        &self,
+        request: Request<pb::CheckSessionsRequest>,
+    ) -> Result<Response<pb::CheckSessionsResponse>, Status> {
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        self.context.here()?;
+        let callers = request.into_inner().callers;
+        if callers.len() > SESSIONS_PER_FEED {
+            return Err(invalid("QUERIES", "one call asks about at most 1,024 sessions"));
+        }
+        let caller = self.caller(proof, note).await?;
+        let served: Vec<ServedSession> = callers
+            .into_iter()
+            .map(|pb::ServedCaller { certificate, key }| ServedSession { certificate, key })
+            .collect();
+        let answer = reading(move || {
+            let (ended, void) = look_up(&caller.view, &served)?;
+            let void = void.into_iter();
+            let void =
+                void.map(|it| pb::EndedTickets { caller: it.session, until_ms: it.until_ms });
+            Ok(pb::CheckSessionsResponse { ended, void: void.collect() })
+        });
+        Ok(Response::new(answer.await?))
+    }
+
+    async fn notify(
+        &self,
+        request: Request<pb::NotifyRequest>,
+    ) -> Result<Response<pb::NotifyResponse>, Status> {
+        if let Route::At(leader) = self.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).notify(request).await };
+            return self.context.forward(leader, request, call).await;
+        }
+        let (proof, note) = (self.context.proof(&request)?, note_of(&request));
+        let name: UserName =
+            request.into_inner().user.parse().map_err(|error: coffer_model::name::NameError| {
+                invalid("NAME_INVALID", &error.to_string())
+            })?;
+        let caller = self.caller(proof, note).await?;
+        let from = caller.principal;
+        if !self.presence.may_tell(from, Instant::now()) {
+            return Err(busy());
+        }
+        // Only who has shared something with somebody may have them disturbed.
+        let told = reading(move || {
+            let home = query::home_of(&caller.view, &name).map_err(store_failed)?;
+            let Some((to, _)) = home else { return Ok(Vec::new()) };
+            let sharers = query::sharers(&caller.view, &to).map_err(store_failed)?;
+            if !sharers.contains(&from) {
+                return Ok(Vec::new());
+            }
+            query::people_behind(&caller.view, &to).map_err(store_failed)
+        });
+        for to in told.await? {
+            self.presence.tell(from, to);
+        }
+        Ok(Response::new(pb::NotifyResponse {}))
+    }
+
+    async fn publish(
+        &self,
+        _: Request<pb::PublishRequest>,
+    ) -> Result<Response<pb::PublishResponse>, Status> {
+        Err(of_gateways())
+    }
+
+    async fn unpublish(
+        &self,
+        _: Request<pb::UnpublishRequest>,
+    ) -> Result<Response<pb::UnpublishResponse>, Status> {
+        Err(of_gateways())
+    }
+
+    async fn search(
+        &self,
+        _: Request<pb::SearchRequest>,
+    ) -> Result<Response<pb::SearchResponse>, Status> {
+        Err(of_gateways())
+    }
+
+    async fn send_message(
+        &self,
+        _: Request<pb::SendMessageRequest>,
+    ) -> Result<Response<pb::SendMessageResponse>, Status> {
+        Err(of_gateways())
+    }
+
+    async fn list_messages(
+        &self,
+        _: Request<pb::ListMessagesRequest>,
+    ) -> Result<Response<pb::ListMessagesResponse>, Status> {
+        Err(of_gateways())
+    }
+}
+
+/// Whether somebody may be told that a machine has a file: its user may read it. Who may do so only because everybody may is
+/// named only if the machine is there for all.
+fn serves(view: &View, who: PrincipalId, peer: &Peer, file: &InodeId) -> Result<bool, Status> {
+    if !is_logged_in(view, peer)? {
+        return Ok(false);
+    }
+    if peer.user == who {
+        return Ok(true);
+    }
+    if peer.about.hidden {
+        return Ok(false);
+    }
+    Ok(match query::may_read(view, peer.user, file).map_err(store_failed)? {
+        Some(ReadsAs::Member) => true,
+        Some(ReadsAs::Everybody) => peer.about.visible,
+        None => false,
+    })
+}
+
+/// The places of some machines in an answer, as far as the caller may know them.
+fn named(
+    sources: &mut Vec<pb::Source>,
+    places: &mut BTreeMap<coffer_model::session::CertificateHash, u32>,
+    peers: Vec<Peer>,
+    most: usize,
+    may_know: impl Fn(&Peer) -> Result<bool, Status>,
+) -> Result<Vec<u32>, Status> {
+    let mut named = Vec::new();
+    for peer in peers {
+        if named.len() >= most {
+            break;
+        }
+        if !may_know(&peer)? {
+            continue;
+        }
+        let place = places.entry(peer.session).or_insert_with(|| {
+            let About { certificate, addresses, .. } = peer.about;
+            sources.push(pb::Source { certificate: certificate.into(), addresses });
+            u32::try_from(sources.len() - 1).unwrap_or(u32::MAX)
+        });
+        named.push(*place);
+    }
+    Ok(named)
+}

@@ -1,0 +1,175 @@
+//! Taking a state from the leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coffer_proto::internal as pb;
+use coffer_proto::internal::snapshot_service_server::SnapshotService;
+use coffer_service::grpc::status::{status, status_with_retry};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+use super::denied;
+use crate::context::{MemberContext, reading, stopping};
+use crate::raft::Snapshot;
+use crate::storage::codec::encode_vote;
+use crate::storage::snapshot::{Header, Received, Receiving, SnapshotData, SnapshotError};
+use crate::storage::store::Store;
+use crate::tasks::probe::Greeter;
+
+/// How long the next message of a snapshot may take to come.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long installing a snapshot may take that is all here: it is one write.
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// When to come back where another snapshot is being received.
+const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
+
+type Pieces = Streaming<pb::StreamSnapshotRequest>;
+
+fn cut_off() -> Status {
+    snapshot_refused(&SnapshotError::Damaged("it is cut off"))
+}
+
+/// The snapshot service of one member.
+#[derive(Clone)]
+pub(crate) struct Snapshots {
+    pub(super) greeter: Greeter,
+    pub(super) context: MemberContext,
+    store: Arc<Store>,
+    /// One snapshot is received at a time: there is one place for it.
+    turn: Arc<Semaphore>,
+}
+
+#[tonic::async_trait]
+impl SnapshotService for Snapshots {
+    async fn stream_snapshot(
+        &self,
+        request: Request<Pieces>,
+    ) -> Result<Response<pb::StreamSnapshotResponse>, Status> {
+        let member = self.context.member(&request)?;
+        self.greeter.admit(member).await?;
+        let turn = Arc::clone(&self.turn).try_acquire_owned().map_err(|_| {
+            let text = "another snapshot is being received";
+            let retry = SNAPSHOT_RETRY;
+            status_with_retry(Code::ResourceExhausted, "SNAPSHOT_UNDER_WAY", text, &[], retry)
+        })?;
+        let turn = Arc::new(turn);
+        let mut pieces = request.into_inner();
+        let first = next_piece(&mut pieces).await?.ok_or_else(cut_off)?;
+        let cluster = self.context.cluster();
+        let header = Header::decode(&first, &cluster).map_err(|error| snapshot_refused(&error))?;
+        let leader = header.vote.leader_id.node_id;
+        if leader != member.as_u64() || !header.vote.committed {
+            return Err(denied("a member sends snapshots in its own name only, while it leads"));
+        }
+        let metrics = self.context.leadership.raft.metrics().borrow().clone();
+        // What is known already need not come again, and of who leads no more nothing is taken.
+        if metrics.vote > header.vote || metrics.last_applied >= Some(header.last) {
+            let message = encode_vote(&metrics.vote).into();
+            return Ok(Response::new(pb::StreamSnapshotResponse { message }));
+        }
+        tracing::info!(%member, last = %header.last, "receiving a snapshot");
+        let received = self.receive(header, &first, &mut pieces, &turn).await;
+        let answer = match received {
+            Ok(received) => self.install(received).await,
+            Err(status) => Err(status),
+        };
+        if let Err(status) = &answer {
+            tracing::warn!(%member, %status, "a snapshot was not taken");
+        }
+        // Whatever of it did not come into force is removed, before another may begin; unless somebody
+        // still has it, and may yet install it.
+        if let Some(turn) = Arc::into_inner(turn) {
+            let store = Arc::clone(&self.store);
+            storing(move || {
+                let _turn = turn;
+                Ok(store.drop_other_rows()?)
+            })
+            .await?;
+        }
+        answer
+    }
+}
+
+impl Snapshots {
+    pub(crate) fn new(greeter: Greeter, store: Arc<Store>) -> Self {
+        let context = greeter.context().clone();
+        Self { greeter, context, store, turn: Arc::new(Semaphore::new(1)) }
+    }
+
+    async fn receive(
+        &self,
+        header: Header,
+        first: &[u8],
+        pieces: &mut Pieces,
+        turn: &Arc<OwnedSemaphorePermit>,
+    ) -> Result<Received, Status> {
+        let (store, turn, first) = (Arc::clone(&self.store), Arc::clone(turn), first.to_vec());
+        let begun = storing(move || Receiving::begin(&store, header, &first, turn));
+        let mut receiving = begun.await?;
+        loop {
+            let piece = next_piece(pieces).await?.ok_or_else(cut_off)?;
+            let taken = storing(move || {
+                let ended = receiving.take(&piece)?;
+                Ok((receiving, ended))
+            });
+            let ended;
+            (receiving, ended) = taken.await?;
+            if ended {
+                break;
+            }
+        }
+        if next_piece(pieces).await?.is_some() {
+            return Err(snapshot_refused(&SnapshotError::Damaged("it goes on after its end")));
+        }
+        storing(move || receiving.finish()).await
+    }
+
+    async fn install(
+        &self,
+        received: Received,
+    ) -> Result<Response<pb::StreamSnapshotResponse>, Status> {
+        let (meta, vote) = (received.header().meta(), received.header().vote);
+        let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotData::Received(received)) };
+        let installed = self.context.leadership.raft.install_full_snapshot(vote, snapshot);
+        match timeout(INSTALL_TIMEOUT, installed).await {
+            Ok(Ok(answer)) => {
+                let message = encode_vote(&answer.vote).into();
+                Ok(Response::new(pb::StreamSnapshotResponse { message }))
+            }
+            Ok(Err(_)) | Err(_) => Err(stopping()),
+        }
+    }
+}
+
+async fn next_piece(pieces: &mut Pieces) -> Result<Option<bytes::Bytes>, Status> {
+    match timeout(PIECE_TIMEOUT, pieces.message()).await {
+        Ok(piece) => Ok(piece?.map(|piece| piece.message)),
+        Err(_) => {
+            let text = "the next piece of the snapshot did not come in time";
+            Err(status(Code::DeadlineExceeded, "SNAPSHOT_STALLED", text, &[]))
+        }
+    }
+}
+
+fn snapshot_refused(error: &SnapshotError) -> Status {
+    let (code, reason) = match error {
+        SnapshotError::Version(_) | SnapshotError::LaterState(_) => {
+            (Code::Unimplemented, "SNAPSHOT_VERSION")
+        }
+        SnapshotError::Foreign(_) => (Code::FailedPrecondition, "SNAPSHOT_FOREIGN"),
+        SnapshotError::Malformed(_) | SnapshotError::Damaged(_) => {
+            (Code::InvalidArgument, "SNAPSHOT_DAMAGED")
+        }
+        SnapshotError::Store(_) => (Code::Internal, "STORE_FAILED"),
+    };
+    status(code, reason, &error.to_string(), &[])
+}
+
+/// Runs a step of receiving, which may wait for the disk, off the async threads.
+async fn storing<T: Send + 'static>(
+    step: impl FnOnce() -> Result<T, SnapshotError> + Send + 'static,
+) -> Result<T, Status> {
+    reading(move || step().map_err(|error| snapshot_refused(&error))).await
+}

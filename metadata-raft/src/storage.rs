@@ -1,0 +1,8 @@
+//! The Raft log, the state machine's tables and snapshots, in RocksDB.
+
+pub(crate) mod codec;
+pub(crate) mod log;
+pub(crate) mod machine;
+pub(crate) mod snapshot;
+pub(crate) mod store;
+pub(crate) mod truncation;

@@ -1,0 +1,932 @@
+//! One RocksDB per member: the Raft log, Raft's own values, and the tables of the state machine, each
+//! in a column family, all behind one write-ahead log.
+//!
+//! Invariants: a vote and a log entry are durable before anybody is told of them; the changes of an
+//! entry and the fact that it was applied are one write. Applied changes are not synced: they stand in
+//! the same write-ahead log as the entries, so the next synced append makes them durable, and what a
+//! crash loses is applied again from the log.
+//!
+//! The tables have two generations that take turns: a state that is received as a snapshot is written into the column
+//! families of the other one, which nobody reads, and one synced write makes it the one in force and
+//! removes the entries it stands for. A crash before that write leaves the old state, one after it the
+//! new; the next start removes the rows of the other generation.
+//!
+//! How far the store is durable stands in a file beside it ([`mark`]), so that one that has lost its end is refused.
+//!
+//! A write that fails poisons the store: what is on the disk is then not known, so nothing more is
+//! written, the member stops, and the next start recovers. So does a read of the tables: the other members have
+//! what cannot be read here. The layout of keys and values is specified
+//! in `docs/formats/raft-store.md`.
+
+mod failure;
+mod first_keys;
+mod mark;
+mod options;
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::path::Path;
+use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::time::Duration;
+
+use coffer_metadata_core::state::{CORE_VERSION_MAX, meta as core_meta};
+use coffer_metadata_core::tables::{Changes, Rows};
+use coffer_metadata_core::{Table, TableError, Tables};
+use coffer_model::encoding::{Malformed, decode, encode};
+use coffer_model::id::{ClusterId, MemberId};
+use coffer_service::observe::metrics::Histogram;
+use rocksdb::{
+    BottommostLevelCompaction, BoundColumnFamily, Cache, ColumnFamilyDescriptor, CompactOptions,
+    DBWithThreadMode, Direction, FlushOptions, IteratorMode, MultiThreaded, ReadOptions,
+    SnapshotWithThreadMode, WriteBatch, WriteOptions,
+};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use self::failure::Failure;
+pub(crate) use self::failure::Poison;
+pub use self::failure::StoreError;
+use self::first_keys::FirstKeys;
+use self::mark::DurableMark;
+use self::options::{block_cache, column_options, database_options, has_large_values};
+use crate::raft::{LogId, StoredMembership};
+use crate::storage::codec::{
+    decode_generation, decode_log_id, encode_flag, encode_generation, encode_log_id,
+    encode_membership,
+};
+
+/// The version of the layout of column families, keys and values.
+const FORMAT_VERSION: u16 = 2;
+/// The oldest version that is read. It knew no generations and removed no entries, so all it takes to
+/// go on with such a store is to say that a newer program now writes it.
+const FORMAT_VERSION_MIN: u16 = 1;
+/// Blob files of a column family are written anew once more than one in so many of their bytes is garbage.
+const BLOB_GARBAGE_PART: u64 = 2;
+/// Where they have fewer bytes than this, their garbage is not worth it.
+const BLOB_FILES_BYTES_MIN: u64 = if cfg!(test) { 1 << 20 } else { 64 << 20 };
+/// How long removing entries waits for them to be applied. Raft says what to remove right after it
+/// handed a snapshot to the state machine, whose part is one write; who takes longer is stuck.
+const APPLIED_TIMEOUT: Duration = Duration::from_secs(30);
+/// The file that says up to where the store is durable.
+const MARK_FILE: &str = "durable";
+/// The column family of log entries: index (big-endian) → entry.
+const LOG: &str = "raft.log";
+/// The column family of Raft's own values.
+const META: &str = "raft.meta";
+/// What stands before a table's name in the name of its column family.
+const CORE: &str = "core.";
+/// What RocksDB knows of the size of the log: of its own files, and of those of large values.
+const LOG_SIZE_PROPERTIES: [&str; 2] = ["rocksdb.estimate-live-data-size", BLOB_FILE_BYTES];
+/// RocksDB's property of the size of its other files.
+const TABLE_FILE_BYTES: &str = "rocksdb.live-sst-files-size";
+/// RocksDB's properties of the sizes of its blob files, and of what in them belongs to no row.
+const BLOB_FILE_BYTES: &str = "rocksdb.live-blob-file-size";
+const BLOB_GARBAGE_BYTES: &str = "rocksdb.live-blob-file-garbage-size";
+
+/// Keys of [`META`].
+mod key {
+    pub(super) const STORE: &[u8] = b"store";
+    pub(super) const VOTE: &[u8] = b"vote";
+    pub(super) const COMMITTED: &[u8] = b"committed";
+    pub(super) const PURGED: &[u8] = b"purged";
+    pub(super) const APPLIED: &[u8] = b"applied";
+    pub(super) const MEMBERSHIP: &[u8] = b"membership";
+    pub(super) const GENERATION: &[u8] = b"generation";
+    pub(super) const CATCHING_UP: &[u8] = b"catching_up";
+}
+
+/// A value of Raft's own.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Meta {
+    Vote,
+    Committed,
+    Purged,
+    Applied,
+    Membership,
+    Generation,
+}
+
+impl Meta {
+    const fn key(self) -> &'static [u8] {
+        match self {
+            Self::Vote => key::VOTE,
+            Self::Committed => key::COMMITTED,
+            Self::Purged => key::PURGED,
+            Self::Applied => key::APPLIED,
+            Self::Membership => key::MEMBERSHIP,
+            Self::Generation => key::GENERATION,
+        }
+    }
+}
+
+/// Column families come and go while the store is open.
+type Db = DBWithThreadMode<MultiThreaded>;
+
+type Column<'a> = Arc<BoundColumnFamily<'a>>;
+
+/// The member's database.
+pub(crate) struct Store {
+    db: Db,
+    mark: DurableMark,
+    cache: Cache,
+    /// The tables in force. Whoever looks up a column family holds the lock, so that it is one of a
+    /// generation that is not dropped meanwhile.
+    columns: RwLock<Columns>,
+    /// The index up to where the tables reflect the log.
+    applied: watch::Sender<Option<u64>>,
+    /// How many states of other members have taken the place of this one's.
+    installed: watch::Sender<u64>,
+    first_keys: FirstKeys,
+    /// How long synced writes take, once somebody wants to know.
+    syncs: OnceLock<Histogram>,
+    poison: Poison,
+    /// Makes the next writes fail, for tests: before anything is written, or after.
+    #[cfg(test)]
+    pub(crate) fault: std::sync::Mutex<Option<WriteFault>>,
+}
+
+/// The column families of one generation of the tables.
+#[derive(Debug)]
+struct Columns {
+    generation: u64,
+    /// By the table's number.
+    names: Vec<String>,
+}
+
+impl Columns {
+    fn of(generation: u64) -> Self {
+        let prefix = match generation {
+            0 => CORE.to_owned(),
+            later => format!("core@{later}."),
+        };
+        let names = Table::ALL.iter().map(|table| format!("{prefix}{}", table.name())).collect();
+        Self { generation, names }
+    }
+
+    fn name(&self, table: Table) -> &str {
+        &self.names[usize::from(table as u8)]
+    }
+
+    /// Those that a snapshot is received into, and that come into force with it. Two generations take turns.
+    fn next(&self) -> Self {
+        Self::of(self.generation ^ 1)
+    }
+}
+
+/// Whether a column family is one of tables, of whatever generation.
+fn is_of_tables(name: &str) -> bool {
+    generation_of(name).is_some()
+}
+
+/// The generation of a column family of tables.
+fn generation_of(name: &str) -> Option<u64> {
+    if name.starts_with(CORE) {
+        return Some(0);
+    }
+    let (generation, _) = name.strip_prefix("core@")?.split_once('.')?;
+    generation.parse().ok()
+}
+
+/// How much of the Raft log there is, about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LogExtent {
+    pub(crate) first: u64,
+    pub(crate) last: u64,
+    /// As it stands on the disk.
+    pub(crate) bytes: u64,
+}
+
+/// How a write fails in a test.
+#[cfg(test)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WriteFault {
+    /// Nothing was written.
+    NotDone,
+    /// Everything was written, and reported as failed.
+    DoneButReported,
+}
+
+impl Store {
+    /// Whether there is a store in `path`, made or half made.
+    pub(crate) fn exists(path: &Path) -> bool {
+        path.join("CURRENT").exists()
+    }
+
+    /// Opens the store in `path`, or makes it for this member of this cluster.
+    pub(crate) fn open(
+        path: &Path,
+        cluster: &ClusterId,
+        member: MemberId,
+    ) -> Result<Arc<Self>, StoreError> {
+        let opening = |source| StoreError::Open { path: path.to_owned(), source };
+        let (options, cache) = (database_options(), block_cache());
+        // RocksDB wants to be told of all column families there are; which generation is in force
+        // stands in one of them.
+        let found = match Self::exists(path) {
+            true => Db::list_cf(&options, path).map_err(opening)?,
+            false => Vec::new(),
+        };
+        let mut names: BTreeSet<String> = found.into_iter().collect();
+        names.remove("default");
+        names.extend([LOG.to_owned(), META.to_owned()]);
+        // A log that has lost its end looks like one that ends there, and opening it would make it one.
+        let mark = DurableMark::open(&path.join(MARK_FILE))?;
+        if let Some(durable) = mark.durable() {
+            let looked =
+                Db::open_cf_for_read_only(&options, path, &names, false).map_err(opening)?;
+            let found = looked.latest_sequence_number();
+            if found < durable {
+                return Err(StoreError::Shortened { path: path.to_owned(), durable, found });
+            }
+        }
+        // All tables are made here, also those of the next generation: for each that is made later, RocksDB writes down
+        // the options of all, and reads them again.
+        let generations: BTreeSet<u64> =
+            names.iter().filter_map(|name| generation_of(name)).collect();
+        if generations.len() < 2 {
+            let columns = Columns::of(generations.first().copied().unwrap_or(0));
+            names.extend(columns.next().names.into_iter().chain(columns.names));
+        }
+        let families = names
+            .iter()
+            .map(|name| ColumnFamilyDescriptor::new(name, column_options(&cache, name)));
+        let db = Db::open_cf_descriptors(&options, path, families).map_err(opening)?;
+        let store = Self {
+            db,
+            mark,
+            cache,
+            columns: RwLock::new(Columns::of(0)),
+            applied: watch::Sender::new(None),
+            installed: watch::Sender::new(0),
+            first_keys: FirstKeys::default(),
+            syncs: OnceLock::new(),
+            poison: Poison::default(),
+            #[cfg(test)]
+            fault: std::sync::Mutex::new(None),
+        };
+        store.claim(path, cluster, member)?;
+        let generation = store.meta(Meta::Generation, decode_generation)?.unwrap_or(0);
+        let columns = Columns::of(generation);
+        store.check_core_version(&columns)?;
+        // Rows that are not in force were being received when the process ended, or were just replaced.
+        let next = columns.next();
+        for name in names.iter().filter(|name| is_of_tables(name)) {
+            let is_spare = next.names.contains(name) && !store.has_rows(name)?;
+            if !is_spare && !columns.names.contains(name) {
+                store.drop_column(name)?;
+            }
+        }
+        store.create_columns(&columns)?;
+        *store.columns.write().unwrap_or_else(PoisonError::into_inner) = columns;
+        let applied = store.meta(Meta::Applied, decode_log_id)?.flatten();
+        store.applied.send_replace(applied.map(|id| id.index));
+        Ok(Arc::new(store))
+    }
+
+    /// Notes at the first start whose store this is, and checks it at every later one.
+    fn claim(&self, path: &Path, cluster: &ClusterId, member: MemberId) -> Result<(), StoreError> {
+        let write = |is_new: bool| {
+            let mut batch = WriteBatch::default();
+            let owner = encode(&(FORMAT_VERSION, *cluster, member));
+            batch.put_cf(&self.family(META), key::STORE, owner);
+            if is_new {
+                batch.put_cf(&self.family(META), key::CATCHING_UP, encode_flag());
+            }
+            self.write(batch, Sync::Now)
+        };
+        let Some(bytes) = self.read("the owner", key::STORE)? else { return write(true) };
+        let version = bytes.first_chunk::<2>().map_or(0, |version| u16::from_le_bytes(*version));
+        if !(FORMAT_VERSION_MIN..=FORMAT_VERSION).contains(&version) {
+            return Err(StoreError::UnknownVersion { path: path.to_owned(), found: version });
+        }
+        let (_, found_cluster, found_member): (u16, ClusterId, MemberId) =
+            decode("owner", &bytes).map_err(|error| damaged("the owner", error))?;
+        if (found_cluster, found_member) != (*cluster, member) {
+            return Err(StoreError::Foreign {
+                path: path.to_owned(),
+                cluster: *cluster,
+                member,
+                found_cluster,
+                found_member,
+            });
+        }
+        if version < FORMAT_VERSION { write(false) } else { Ok(()) }
+    }
+
+    /// A program that does not have the version of the state machine in force must not touch the state.
+    fn check_core_version(&self, columns: &Columns) -> Result<(), StoreError> {
+        let what = "the version of the state machine";
+        let Some(column) = self.db.cf_handle(columns.name(Table::Meta)) else { return Ok(()) };
+        let bytes = self.db.get_cf(&column, core_meta::CORE_VERSION);
+        let Some(bytes) = bytes.map_err(|error| damaged(what, error))? else { return Ok(()) };
+        match decode(what, &bytes).map_err(|error| damaged(what, error))? {
+            found if found > CORE_VERSION_MAX => Err(StoreError::LaterState { found }),
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) const fn poison(&self) -> &Poison {
+        &self.poison
+    }
+
+    /// Whether the store began empty and may still lack what was committed before it was made.
+    pub(crate) fn is_catching_up(&self) -> Result<bool, StoreError> {
+        Ok(self.read("whether the member catches up", key::CATCHING_UP)?.is_some())
+    }
+
+    /// Notes durably that the store lacks nothing that was committed before it was made.
+    pub(crate) fn note_caught_up(&self) -> Result<(), StoreError> {
+        let mut batch = WriteBatch::default();
+        batch.delete_cf(&self.family(META), key::CATCHING_UP);
+        self.write(batch, Sync::Now)
+    }
+
+    /// Changes whenever the state of another member has taken the place of this one's.
+    pub(crate) fn installed(&self) -> watch::Receiver<u64> {
+        self.installed.subscribe()
+    }
+
+    /// Up to where the tables reflect the log.
+    pub(crate) fn applied_index(&self) -> Option<u64> {
+        *self.applied.borrow()
+    }
+
+    /// One of Raft's own values.
+    pub(crate) fn meta<T>(
+        &self,
+        meta: Meta,
+        read: impl FnOnce(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<Option<T>, StoreError> {
+        let Some(bytes) = self.read("a Raft value", meta.key())? else { return Ok(None) };
+        read(&bytes).map(Some).map_err(|error| damaged("a Raft value", error))
+    }
+
+    /// Adds one of Raft's own values to a batch.
+    pub(crate) fn put_meta(&self, batch: &mut WriteBatch, meta: Meta, value: &[u8]) {
+        batch.put_cf(&self.family(META), meta.key(), value);
+    }
+
+    /// Adds a log entry to a batch.
+    pub(crate) fn put_entry(&self, batch: &mut WriteBatch, index: u64, entry: &[u8]) {
+        batch.put_cf(&self.family(LOG), index.to_be_bytes(), entry);
+    }
+
+    /// Adds the removal of the log entries from..to to a batch.
+    pub(crate) fn remove_entries(&self, batch: &mut WriteBatch, from: u64, to: u64) {
+        batch.delete_range_cf(&self.family(LOG), from.to_be_bytes(), to.to_be_bytes());
+    }
+
+    /// Gives back the room of entries that were removed: whole files of them, whatever views of older moments there
+    /// are, for no view looks at the log.
+    pub(crate) fn give_back_entries(&self, upto: u64) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        let (from, to) = (0u64.to_be_bytes(), upto.to_be_bytes());
+        let log = self.family(LOG);
+        self.guarded(|| self.db.delete_file_in_range_cf(&log, from, to).map_err(Failure::from))
+    }
+
+    /// Writes large values anew where too much of what their files hold is of rows that were replaced or removed
+    /// ([`BLOB_GARBAGE_PART`]). It takes as long as writing what is left does, and one of two compactions meanwhile.
+    ///
+    /// RocksDB would do it by the way, but then it copies values with every compaction of their keys, which is what
+    /// they are kept apart for; or where the oldest files are mostly garbage, which says nothing of the others.
+    ///
+    /// Says whether it came to something: not where there is no room for what is written anew.
+    pub(crate) fn collect_garbage(&self) -> Result<bool, StoreError> {
+        let mut is_in_vain = false;
+        let names = self.columns.read().unwrap_or_else(PoisonError::into_inner).names.clone();
+        for name in names.iter().filter(|name| has_large_values(name)) {
+            let Some(column) = self.db.cf_handle(name) else { continue };
+            let bytes = |property: &str| {
+                let value = self.db.property_int_value_cf(&column, property);
+                value.map(Option::unwrap_or_default).map_err(|error| damaged("a size", error))
+            };
+            let (garbage, all) = (bytes(BLOB_GARBAGE_BYTES)?, bytes(BLOB_FILE_BYTES)?);
+            if all < BLOB_FILES_BYTES_MIN || garbage <= all / BLOB_GARBAGE_PART {
+                continue;
+            }
+            self.refuse_if_poisoned()?;
+            // A table that another state has replaced meanwhile takes no options any more, and needs none.
+            let collect = |enabled| {
+                self.db.set_options_cf(&column, &[("enable_blob_garbage_collection", enabled)])
+            };
+            tracing::info!(table = name, garbage, all, "large values are written anew");
+            if collect("true").is_err() {
+                continue;
+            }
+            let mut options = CompactOptions::default();
+            options.set_exclusive_manual_compaction(false);
+            options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+            self.db.compact_range_cf_opt(&column, None::<&[u8]>, None::<&[u8]>, &options);
+            if let Err(error) = collect("false") {
+                tracing::debug!(table = name, %error, "it goes on by itself");
+            }
+            let is_there = self.db.cf_handle(name).is_some();
+            is_in_vain |= is_there && bytes(BLOB_GARBAGE_BYTES)? >= garbage;
+        }
+        Ok(!is_in_vain)
+    }
+
+    /// Ends what RocksDB does by itself, so that nobody has to wait for it when it is closed.
+    pub(crate) fn cancel_background_work(&self) {
+        self.db.cancel_all_background_work(false);
+    }
+
+    /// Adds the changes of the state machine to a batch.
+    pub(crate) fn put_changes(&self, batch: &mut WriteBatch, changes: Changes) {
+        for ((table, key), value) in changes {
+            match value {
+                Some(value) => {
+                    if FirstKeys::is_for(table) {
+                        self.first_keys.put(table, &key);
+                    }
+                    batch.put_cf(&self.column(table), key, value);
+                }
+                None => batch.delete_cf(&self.column(table), key),
+            }
+        }
+    }
+
+    /// The entries from..to that are there, in order, until `bytes_max` is reached; at least one, if
+    /// there is one.
+    pub(crate) fn entries(
+        &self,
+        from: u64,
+        to: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Vec<u8>>, StoreError> {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(to.to_be_bytes());
+        let start = from.to_be_bytes();
+        let mode = IteratorMode::From(&start, Direction::Forward);
+        let (mut entries, mut bytes) = (Vec::new(), 0usize);
+        if from >= to {
+            return Ok(entries);
+        }
+        for row in self.db.iterator_cf_opt(&self.family(LOG), options, mode) {
+            let (_, value) = row.map_err(|error| self.unread("the Raft log", error))?;
+            bytes = bytes.saturating_add(value.len());
+            if bytes > bytes_max && !entries.is_empty() {
+                break;
+            }
+            entries.push(value.into_vec());
+        }
+        Ok(entries)
+    }
+
+    /// The entry with the highest index.
+    pub(crate) fn last_entry(&self) -> Result<Option<Vec<u8>>, StoreError> {
+        let last = self.db.iterator_cf(&self.family(LOG), IteratorMode::End).next();
+        last.transpose()
+            .map(|row| row.map(|(_, value)| value.into_vec()))
+            .map_err(|error| self.unread("the Raft log", error))
+    }
+
+    /// How much of the log there is; none if there is nothing.
+    pub(crate) fn log_extent(&self) -> Result<Option<LogExtent>, StoreError> {
+        let log = self.family(LOG);
+        let edge = |mode| -> Result<Option<u64>, StoreError> {
+            let row = self.db.iterator_cf(&log, mode).next().transpose();
+            let Some((key, _)) = row.map_err(|error| self.unread("the Raft log", error))? else {
+                return Ok(None);
+            };
+            let key = <[u8; 8]>::try_from(&key[..]).map_err(|error| damaged("the Raft log", error));
+            key.map(|key| Some(u64::from_be_bytes(key)))
+        };
+        let (Some(first), Some(last)) = (edge(IteratorMode::Start)?, edge(IteratorMode::End)?)
+        else {
+            return Ok(None);
+        };
+        let mut bytes = 0u64;
+        for property in LOG_SIZE_PROPERTIES {
+            let value = self.db.property_int_value_cf(&log, property);
+            let value = value.map_err(|error| damaged("the size of the Raft log", error))?;
+            bytes = bytes.saturating_add(value.unwrap_or(0));
+        }
+        Ok(Some(LogExtent { first, last, bytes }))
+    }
+
+    /// Tells those who wait that the tables reflect the log up to here.
+    pub(crate) fn note_applied(&self, index: u64) {
+        self.applied.send_replace(Some(index));
+    }
+
+    /// Waits until the tables reflect the log up to here; not for ever.
+    pub(crate) async fn applied_upto(&self, index: u64) -> Result<(), StoreError> {
+        let mut applied = self.applied.subscribe();
+        let reached = timeout(APPLIED_TIMEOUT, applied.wait_for(|at| *at >= Some(index)));
+        let reached = tokio::select! {
+            () = self.poison.poisoned() => return self.refuse_if_poisoned(),
+            reached = reached => matches!(reached, Ok(Ok(_))),
+        };
+        if reached { Ok(()) } else { Err(StoreError::NotApplied { index }) }
+    }
+
+    /// Makes room for a state that is going to be received. Only one may be received at a time: what
+    /// was left of another is removed.
+    pub(crate) fn begin_staging(self: &Arc<Self>) -> Result<Staging, StoreError> {
+        self.drop_other_rows()?;
+        let next = self.next_columns();
+        self.create_columns(&next)?;
+        Ok(Staging { store: Arc::clone(self), columns: next })
+    }
+
+    /// Removes all rows but those in force: those being received, and those replaced last. Tables without rows stay
+    /// for the next snapshot, as it takes RocksDB long to make and to remove one.
+    pub(crate) fn drop_other_rows(&self) -> Result<(), StoreError> {
+        // Held, so that what is dropped does not come into force meanwhile.
+        let columns = self.columns.read().unwrap_or_else(PoisonError::into_inner);
+        for name in columns.next().names {
+            if self.has_rows(&name)? {
+                self.drop_column(&name)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether there is a column family of this name, and something in it.
+    fn has_rows(&self, name: &str) -> Result<bool, StoreError> {
+        let Some(column) = self.db.cf_handle(name) else { return Ok(false) };
+        let first = self.db.iterator_cf(&column, IteratorMode::Start).next().transpose();
+        Ok(first.map_err(|error| self.unread("a table", error))?.is_some())
+    }
+
+    fn drop_column(&self, name: &str) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        self.guarded(|| self.db.drop_cf(name).map_err(Failure::from))
+    }
+
+    fn create_columns(&self, columns: &Columns) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        for name in &columns.names {
+            if self.db.cf_handle(name).is_none() {
+                let options = column_options(&self.cache, name);
+                let create = || self.db.create_cf(name, &options).map_err(Failure::from);
+                self.guarded(create)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn next_columns(&self) -> Columns {
+        self.columns.read().unwrap_or_else(PoisonError::into_inner).next()
+    }
+
+    /// Writes a batch, all or nothing. With [`Sync::Now`] it and everything written before it is
+    /// durable afterwards. After a failure nothing more is written.
+    pub(crate) fn write(&self, batch: WriteBatch, sync: Sync) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        let mut options = WriteOptions::default();
+        options.set_sync(sync == Sync::Now);
+        // Each change of the batch gets a number behind this one. Where there is none, nothing is said: the last
+        // number may be of something that is written without the log.
+        let changes = batch.len() as u64;
+        let durable = self.db.latest_sequence_number().saturating_add(changes);
+        self.guarded(|| {
+            let timed = self.syncs.get().filter(|_| sync == Sync::Now);
+            let _timed = timed.map(Histogram::start_timer);
+            self.db.write_opt(batch, &options)?;
+            match sync {
+                Sync::Now if changes > 0 => self.mark.raise(durable).map_err(Failure::of_disk),
+                _ => Ok(()),
+            }
+        })
+    }
+
+    /// Has the time of each synced write counted.
+    pub(crate) fn time_syncs(&self, syncs: Histogram) {
+        // It is asked for once, when the member starts.
+        let _ = self.syncs.set(syncs);
+    }
+
+    /// How many bytes the store has on the disk, but for its write-ahead log.
+    pub(crate) fn bytes(&self) -> u64 {
+        let names = self.columns.read().unwrap_or_else(PoisonError::into_inner).names.clone();
+        let columns = names.iter().map(String::as_str).chain([LOG, META]);
+        let bytes = columns.filter_map(|name| {
+            let column = self.db.cf_handle(name)?;
+            let sizes = [TABLE_FILE_BYTES, BLOB_FILE_BYTES].into_iter();
+            let sizes = sizes.map(|size| self.db.property_int_value_cf(&column, size));
+            Some(sizes.filter_map(|size| size.ok().flatten()).sum::<u64>())
+        });
+        bytes.sum()
+    }
+
+    /// Makes it durable up to where the store is, so that a power failure leaves the mark little behind the store.
+    pub(crate) fn sync_mark(&self) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        self.guarded(|| self.mark.sync().map_err(Failure::of_disk))
+    }
+
+    /// Makes everything written so far durable.
+    pub(crate) fn sync(&self) -> Result<(), StoreError> {
+        self.refuse_if_poisoned()?;
+        self.guarded(|| self.db.flush_wal(true).map_err(Failure::from))
+    }
+
+    /// Hands what is not synced to the system, as a process may at any time, so that a simulated crash can keep
+    /// some of it.
+    #[cfg(test)]
+    pub(crate) fn write_out(&self) {
+        self.db.flush_wal(false).expect("the disk of a test does not fail by itself");
+    }
+
+    fn refuse_if_poisoned(&self) -> Result<(), StoreError> {
+        match self.poison.reason() {
+            Some(reason) => Err(StoreError::Poisoned(reason.to_owned())),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs a write and poisons the store if it fails.
+    fn guarded(&self, write: impl FnOnce() -> Result<(), Failure>) -> Result<(), StoreError> {
+        #[cfg(test)]
+        let written = match *self.fault.lock().unwrap_or_else(std::sync::PoisonError::into_inner) {
+            Some(WriteFault::NotDone) => Err(Failure::of_disk("no space left on the device")),
+            Some(WriteFault::DoneButReported) => {
+                write().and_then(|()| Err(Failure::of_disk("input/output error")))
+            }
+            None => write(),
+        };
+        #[cfg(not(test))]
+        let written = write();
+        written.map_err(|failure| {
+            let reason = failure.reason.clone();
+            self.poison.fail(failure);
+            StoreError::Poisoned(reason)
+        })
+    }
+
+    /// Something cannot be read: the member must not go on. Gives what went wrong.
+    fn read_failed(&self, error: rocksdb::Error) -> String {
+        let failure = Failure::from(error);
+        let reason = failure.reason.clone();
+        self.poison.fail(failure);
+        reason
+    }
+
+    fn unreadable(&self, error: rocksdb::Error) -> TableError {
+        TableError(self.read_failed(error))
+    }
+
+    fn unread(&self, what: &'static str, error: rocksdb::Error) -> StoreError {
+        StoreError::Read { what, reason: self.read_failed(error) }
+    }
+
+    fn read(&self, what: &'static str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
+        self.db.get_cf(&self.family(META), key).map_err(|error| self.unread(what, error))
+    }
+
+    fn family(&self, name: &str) -> Column<'_> {
+        self.db.cf_handle(name).expect("the database was opened with all its column families")
+    }
+
+    fn column(&self, table: Table) -> Column<'_> {
+        let columns = self.columns.read().unwrap_or_else(PoisonError::into_inner);
+        self.family(columns.name(table))
+    }
+}
+
+impl fmt::Debug for Store {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Store").field("path", &self.db.path()).finish_non_exhaustive()
+    }
+}
+
+/// A state that is being received: tables of the next generation, which nobody reads yet.
+#[derive(Debug)]
+pub(crate) struct Staging {
+    store: Arc<Store>,
+    columns: Columns,
+}
+
+impl Staging {
+    /// Writes rows. They need no write-ahead log: [`Staging::flush`] makes them durable, and what a
+    /// crash leaves before it is thrown away.
+    pub(crate) fn put<'a>(
+        &self,
+        rows: impl Iterator<Item = (Table, &'a [u8], &'a [u8])>,
+    ) -> Result<(), StoreError> {
+        self.store.refuse_if_poisoned()?;
+        let mut batch = WriteBatch::default();
+        for (table, key, value) in rows {
+            batch.put_cf(&self.store.family(self.columns.name(table)), key, value);
+        }
+        let db = &self.store.db;
+        self.store.guarded(|| db.write_without_wal(batch).map_err(Failure::from))
+    }
+
+    /// Makes the rows durable.
+    pub(crate) fn flush(&self) -> Result<(), StoreError> {
+        self.store.refuse_if_poisoned()?;
+        let families: Vec<Column<'_>> =
+            self.columns.names.iter().map(|name| self.store.family(name)).collect();
+        let families: Vec<&Column<'_>> = families.iter().collect();
+        let (db, options) = (&self.store.db, FlushOptions::default());
+        let flush = || db.flush_cfs_opt(&families, &options).map_err(Failure::from);
+        self.store.guarded(flush)
+    }
+
+    /// Makes the received state, which has to be flushed, the member's own, and removes the entries it
+    /// stands for. The tables that were in force are still there for views that were taken of them;
+    /// [`Store::drop_other_rows`] removes them.
+    pub(crate) fn swap_in(
+        self,
+        last: &LogId,
+        membership: &StoredMembership,
+    ) -> Result<(), StoreError> {
+        let Self { store, columns: next } = self;
+        let mut batch = WriteBatch::default();
+        store.put_meta(&mut batch, Meta::Generation, &encode_generation(next.generation));
+        store.put_meta(&mut batch, Meta::Applied, &encode_log_id(Some(last)));
+        store.put_meta(&mut batch, Meta::Membership, &encode_membership(membership));
+        store.put_meta(&mut batch, Meta::Purged, &encode_log_id(Some(last)));
+        store.remove_entries(&mut batch, 0, last.index.saturating_add(1));
+        {
+            let mut columns = store.columns.write().unwrap_or_else(PoisonError::into_inner);
+            if next.names.iter().any(|name| store.db.cf_handle(name).is_none()) {
+                let reason = "it was removed before it came into force".to_owned();
+                return Err(StoreError::Read { what: "the received state", reason });
+            }
+            // The commit point: a crash before it leaves the old state, one after it the new.
+            store.write(batch, Sync::Now)?;
+            *columns = next;
+            store.first_keys.forget();
+        }
+        store.note_applied(last.index);
+        store.installed.send_modify(|installed| *installed += 1);
+        Ok(())
+    }
+}
+
+/// When a write is durable.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Sync {
+    /// When it returns.
+    Now,
+    /// With the next write that is synced.
+    Later,
+}
+
+fn damaged(what: &'static str, error: impl fmt::Display) -> StoreError {
+    StoreError::Read { what, reason: error.to_string() }
+}
+
+/// The state as it is now. Only the state machine, which alone changes it, may look at it this way;
+/// everybody else takes a [`View`].
+impl Tables for Store {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
+        self.db.get_cf(&self.column(table), key).map_err(|error| self.unreadable(error))
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, TableError> {
+        let column = self.column(table);
+        let rows = |from: &[u8]| {
+            scan(|options, mode| self.db.iterator_cf_opt(&column, options, mode), from, to, limit)
+                .map_err(|error| self.unreadable(error))
+        };
+        if !FirstKeys::is_for(table) || limit == 0 {
+            return rows(from);
+        }
+        let first = self.first_keys.of(table).unwrap_or_default();
+        if from > first.as_slice() {
+            return rows(from);
+        }
+        let found = rows(&first)?;
+        self.first_keys.found(table, found.first().map(|(key, _)| key.as_slice()), to);
+        Ok(found)
+    }
+}
+
+fn scan<'a, D: rocksdb::DBAccess + 'a>(
+    rows: impl FnOnce(ReadOptions, IteratorMode<'_>) -> rocksdb::DBIteratorWithThreadMode<'a, D>,
+    from: &[u8],
+    to: &[u8],
+    limit: usize,
+) -> Result<Rows, rocksdb::Error> {
+    if from >= to {
+        return Ok(Vec::new());
+    }
+    let mut options = ReadOptions::default();
+    options.set_iterate_upper_bound(to);
+    rows(options, IteratorMode::From(from, Direction::Forward))
+        .take(limit)
+        .map(|row| row.map(|(key, value)| (key.into_vec(), value.into_vec())))
+        .collect()
+}
+
+/// One moment, with the column families of the tables that were in force at it: they live for as long
+/// as somebody holds them.
+struct Pinned<'a> {
+    snapshot: SnapshotWithThreadMode<'a, Db>,
+    columns: Vec<Column<'a>>,
+    meta: Column<'a>,
+}
+
+impl<'a> Pinned<'a> {
+    fn of(store: &'a Store) -> Self {
+        let columns = store.columns.read().unwrap_or_else(PoisonError::into_inner);
+        Self {
+            // Within the lock, so that moment and generation go together.
+            snapshot: store.db.snapshot(),
+            columns: columns.names.iter().map(|name| store.family(name)).collect(),
+            meta: store.family(META),
+        }
+    }
+
+    fn column(&self, table: Table) -> &Column<'a> {
+        &self.columns[usize::from(table as u8)]
+    }
+}
+
+self_cell::self_cell!(
+    struct PinnedStore {
+        owner: Arc<Store>,
+        #[covariant]
+        dependent: Pinned,
+    }
+);
+
+/// The state as it was at one moment. It keeps the store open for as long as it lives.
+pub(crate) struct View(PinnedStore);
+
+impl View {
+    /// The state as it is now.
+    pub(crate) fn of(store: &Arc<Store>) -> Self {
+        Self(PinnedStore::new(Arc::clone(store), |store| Pinned::of(store)))
+    }
+
+    /// One of Raft's own values at that moment.
+    pub(crate) fn meta<T>(
+        &self,
+        meta: Meta,
+        read: impl FnOnce(&[u8]) -> Result<T, Malformed>,
+    ) -> Result<Option<T>, StoreError> {
+        let what = "a Raft value";
+        let pinned = self.0.borrow_dependent();
+        let bytes = pinned.snapshot.get_cf(&pinned.meta, meta.key());
+        let unread = |error| self.0.borrow_owner().unread(what, error);
+        let Some(bytes) = bytes.map_err(unread)? else { return Ok(None) };
+        read(&bytes).map(Some).map_err(|error| damaged(what, error))
+    }
+
+    /// The rows of a table from `from` on, in order, until `bytes_max` is reached; at least one, if
+    /// there is one. They are read once, to be sent away, so they push nothing out of the cache.
+    pub(crate) fn rows(
+        &self,
+        table: Table,
+        from: &[u8],
+        bytes_max: usize,
+    ) -> Result<Rows, StoreError> {
+        let pinned = self.0.borrow_dependent();
+        let mut options = ReadOptions::default();
+        options.fill_cache(false);
+        let mode = IteratorMode::From(from, Direction::Forward);
+        let (mut rows, mut bytes) = (Rows::new(), 0usize);
+        for row in pinned.snapshot.iterator_cf_opt(pinned.column(table), options, mode) {
+            let unread = |error| self.0.borrow_owner().unread("a table", error);
+            let (key, value) = row.map_err(unread)?;
+            bytes = bytes.saturating_add(key.len()).saturating_add(value.len());
+            rows.push((key.into_vec(), value.into_vec()));
+            if bytes >= bytes_max {
+                break;
+            }
+        }
+        Ok(rows)
+    }
+}
+
+impl fmt::Debug for View {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("View").finish_non_exhaustive()
+    }
+}
+
+impl Tables for View {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
+        let pinned = self.0.borrow_dependent();
+        let found = pinned.snapshot.get_cf(pinned.column(table), key);
+        found.map_err(|error| self.0.borrow_owner().unreadable(error))
+    }
+
+    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, TableError> {
+        let pinned = self.0.borrow_dependent();
+        let column = pinned.column(table);
+        let rows = |options, mode: IteratorMode<'_>| {
+            pinned.snapshot.iterator_cf_opt(column, options, mode)
+        };
+        scan(rows, from, to, limit).map_err(|error| self.0.borrow_owner().unreadable(error))
+    }
+}
+
+/// Every row there is, for tests.
+#[cfg(test)]
+pub(crate) fn all_rows(view: &View) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
+    let rows = |table| view.rows(table, &[], usize::MAX).expect("the store can be read");
+    let all = Table::ALL.into_iter();
+    all.flat_map(|table| rows(table).into_iter().map(move |(key, value)| (table, key, value)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests;

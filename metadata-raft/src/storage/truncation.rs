@@ -1,0 +1,387 @@
+//! How long the Raft log may become, and what is removed then.
+//!
+//! Each member does it for itself: when its log is too long it makes a snapshot, which costs nothing
+//! (it is a view of the store), and has openraft remove the entries the snapshot stands for, but for a
+//! tail. From the tail a member that was away shortly catches up; one that was away longer is sent the
+//! snapshot. The kept log of bundles is a table of the state and loses nothing by this.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coffer_model::id::MemberId;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use crate::config::LogLimits;
+use crate::raft::Raft;
+use crate::storage::log::LogStore;
+
+/// While a member is sent a snapshot, what comes after that is kept for it, up to so many times what the log may
+/// have otherwise; else a group that works hard would have to send it another one, again and again.
+const WHILE_SENDING: u64 = 4;
+/// How long a member may take to fetch the entries that came after its snapshot.
+const CATCH_UP: Duration = Duration::from_secs(60);
+/// How often the log is looked at. It grows by some tens of megabytes in that time, at most.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How old a snapshot may become. It is a view of the state, for which the store keeps everything that was changed or
+/// purged since.
+const SNAPSHOT_AGE_MAX: Duration = Duration::from_secs(600);
+/// How long making a snapshot may take. It is a matter of milliseconds; who takes longer is stuck, and
+/// is asked again at the next look.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sizes are counted for this many entries together,
+const SPAN_ENTRIES: u64 = 256;
+/// or this many bytes.
+const SPAN_BYTES: u64 = 1 << 20;
+
+/// When the log is cut, and how much of it stays.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct LogPolicy {
+    pub(crate) entries_max: u64,
+    pub(crate) bytes_max: u64,
+    pub(crate) kept_entries: u64,
+    pub(crate) kept_bytes: u64,
+    pub(crate) look_every: Duration,
+}
+
+impl LogPolicy {
+    #[cfg(test)]
+    pub(crate) const STANDARD: Self = Self::of(LogLimits::STANDARD);
+
+    /// Half of what there may be is kept of what could be removed: what a member misses that is away for some
+    /// minutes, for an upgrade of its machine say.
+    pub(crate) const fn of(limits: LogLimits) -> Self {
+        Self {
+            entries_max: limits.entries_max,
+            bytes_max: limits.bytes_max,
+            kept_entries: limits.entries_max / 2,
+            kept_bytes: limits.bytes_max / 2,
+            look_every: LOOK_EVERY,
+        }
+    }
+}
+
+/// Entries that stand next to each other, and their bytes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Span {
+    first: u64,
+    last: u64,
+    bytes: u64,
+}
+
+/// Where in the log how many bytes are. Never less than there are, as far as it was told.
+#[derive(Debug, Default)]
+pub(crate) struct LogSizes {
+    spans: VecDeque<Span>,
+}
+
+impl LogSizes {
+    /// A log that was there already, as if all its entries were of one size.
+    pub(crate) fn estimated(first: u64, last: u64, bytes: u64) -> Self {
+        let count = last.saturating_sub(first).saturating_add(1);
+        let mut spans = VecDeque::new();
+        let mut next = first;
+        while next <= last {
+            let end = last.min(next.saturating_add(SPAN_ENTRIES - 1));
+            let share = u128::from(bytes) * u128::from(end - next + 1) / u128::from(count);
+            let bytes = u64::try_from(share).unwrap_or(u64::MAX);
+            spans.push_back(Span { first: next, last: end, bytes });
+            let Some(after) = end.checked_add(1) else { break };
+            next = after;
+        }
+        Self { spans }
+    }
+
+    /// All of them.
+    pub(crate) fn bytes(&self) -> u64 {
+        self.spans.iter().map(|span| span.bytes).sum()
+    }
+
+    pub(crate) fn appended(&mut self, index: u64, bytes: u64) {
+        match self.spans.back_mut() {
+            Some(span)
+                if span.last.checked_add(1) == Some(index)
+                    && index - span.first < SPAN_ENTRIES
+                    && span.bytes < SPAN_BYTES =>
+            {
+                span.last = index;
+                span.bytes = span.bytes.saturating_add(bytes);
+            }
+            _ => self.spans.push_back(Span { first: index, last: index, bytes }),
+        }
+    }
+
+    /// The entries from `index` on were removed.
+    pub(crate) fn truncated(&mut self, index: u64) {
+        while self.spans.back().is_some_and(|span| span.first >= index) {
+            self.spans.pop_back();
+        }
+        if let Some(span) = self.spans.back_mut() {
+            span.last = span.last.min(index.saturating_sub(1));
+        }
+    }
+
+    /// The entries up to `index` were removed.
+    pub(crate) fn purged(&mut self, index: u64) {
+        while self.spans.front().is_some_and(|span| span.last <= index) {
+            self.spans.pop_front();
+        }
+        if let Some(span) = self.spans.front_mut() {
+            span.first = span.first.max(index.saturating_add(1));
+        }
+    }
+
+    /// Up to where entries are to be removed; none if there is no need. Nothing beyond `applied` ever
+    /// is, and nothing beyond `sent`, the last entry of a snapshot that is on its way, unless the log gets far too
+    /// long.
+    pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
+        let first = self.spans.front()?.first;
+        let entries = applied.checked_sub(first)?.saturating_add(1);
+        let bytes = self.spans.iter().fold(0u64, |sum, span| sum.saturating_add(span.bytes));
+        let is_within = |times: u64| {
+            entries <= policy.entries_max.saturating_mul(times)
+                && bytes <= policy.bytes_max.saturating_mul(times)
+        };
+        if is_within(1) {
+            return None;
+        }
+        let sent = sent.filter(|_| is_within(WHILE_SENDING)).unwrap_or(u64::MAX);
+        let by_entries = applied.checked_sub(policy.kept_entries);
+        // From the end of the log back, as long as the bytes fit.
+        let mut kept = 0u64;
+        let too_many = self.spans.iter().rev().find(|span| {
+            kept = kept.saturating_add(span.bytes);
+            kept > policy.kept_bytes
+        });
+        let by_bytes = too_many.map(|span| span.last.min(applied));
+        by_entries.max(by_bytes).map(|upto| upto.min(sent)).filter(|upto| *upto >= first)
+    }
+}
+
+/// Snapshots that are on their way to members, or were a moment ago, by the last entry they stand for. Clones are
+/// the same ones.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Sent(Arc<Mutex<BTreeMap<MemberId, Sending>>>);
+
+#[derive(Debug)]
+struct Sending {
+    last: u64,
+    ended: Option<Instant>,
+}
+
+/// A snapshot is being sent for as long as this is held.
+#[must_use]
+pub(crate) struct OnItsWay {
+    sent: Sent,
+    to: MemberId,
+}
+
+impl Drop for OnItsWay {
+    fn drop(&mut self) {
+        if let Some(sending) = self.sent.lock().get_mut(&self.to) {
+            sending.ended = Some(Instant::now());
+        }
+    }
+}
+
+impl Sent {
+    pub(crate) fn began(&self, to: MemberId, last: u64) -> OnItsWay {
+        self.lock().insert(to, Sending { last, ended: None });
+        OnItsWay { sent: self.clone(), to }
+    }
+
+    /// The first of those entries.
+    fn first(&self) -> Option<u64> {
+        let mut all = self.lock();
+        all.retain(|_, sending| sending.ended.is_none_or(|ended| ended.elapsed() < CATCH_UP));
+        all.values().map(|sending| sending.last).min()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Sending>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Keeps the log of one member short.
+pub(crate) struct Truncation {
+    pub(crate) sent: Sent,
+    pub(crate) raft: Raft,
+    pub(crate) log: LogStore,
+    pub(crate) policy: LogPolicy,
+}
+
+impl Truncation {
+    /// Runs until it is told to stop, or Raft has.
+    pub(crate) async fn watch(self, stop: CancellationToken) {
+        let mut look = tokio::time::interval(self.policy.look_every);
+        let mut renewed = Instant::now();
+        look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = look.tick() => {}
+            }
+            if self.raft.metrics().borrow().running_state.is_err() {
+                return;
+            }
+            if renewed.elapsed() >= SNAPSHOT_AGE_MAX {
+                renewed = Instant::now();
+                self.renew().await;
+            }
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = self.look() => {}
+            }
+        }
+    }
+
+    /// Has a later snapshot take the place of one there is.
+    async fn renew(&self) {
+        let (applied, made) = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow();
+            (metrics.last_applied, metrics.snapshot)
+        };
+        if made.is_some() && made < applied {
+            // It is asked for again if this came to nothing.
+            let _ = self.raft.trigger().snapshot().await;
+        }
+    }
+
+    async fn look(&self) {
+        let Some(applied) = self.raft.metrics().borrow().last_applied else { return };
+        let Some(upto) = self.log.cut(applied.index, self.sent.first(), &self.policy) else {
+            return;
+        };
+        // Raft removes nothing that is not in a snapshot.
+        if self.raft.trigger().snapshot().await.is_err() {
+            return;
+        }
+        let made = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
+        let made = made.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot");
+        if let Err(error) = made.await {
+            tracing::warn!(%error, "the Raft log could not be cut yet");
+            return;
+        }
+        // On a leader that is just sending these entries it is done a little later.
+        if self.raft.trigger().purge_log(upto).await.is_ok() {
+            tracing::info!(upto, applied = applied.index, "the Raft log is cut");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use super::*;
+
+    const POLICY: LogPolicy = LogPolicy {
+        entries_max: 1000,
+        bytes_max: 100 << 20,
+        kept_entries: 300,
+        kept_bytes: 10 << 20,
+        look_every: LOOK_EVERY,
+    };
+
+    fn log(entries: std::ops::RangeInclusive<u64>, bytes: u64) -> LogSizes {
+        let mut sizes = LogSizes::default();
+        for index in entries {
+            sizes.appended(index, bytes);
+        }
+        sizes
+    }
+
+    #[test]
+    fn many_entries_are_cut_and_some_are_kept() {
+        for (last, applied, expected) in [
+            (999, 999, None),
+            (1000, 1000, Some(700)),
+            // Not more than what is applied counts, or goes.
+            (5000, 999, None),
+            (5000, 2000, Some(1700)),
+        ] {
+            assert_eq!(log(0..=last, 10).cut(applied, None, &POLICY), expected, "{last} {applied}");
+        }
+        assert_eq!(LogSizes::default().cut(1 << 40, None, &POLICY), None);
+        // Right after a cut there is nothing to do.
+        let mut sizes = log(0..=1000, 10);
+        sizes.purged(700);
+        assert_eq!(sizes.cut(1000, None, &POLICY), None);
+        // The log begins behind what is applied: a snapshot was installed.
+        assert_eq!(log(5000..=5010, 10).cut(4999, None, &POLICY), None);
+    }
+
+    #[test]
+    fn many_bytes_are_cut_and_some_are_kept() {
+        let megabytes = |count| log(1..=count, 1 << 20);
+        assert_eq!(megabytes(100).cut(100, None, &POLICY), None);
+        // Ten of them stay.
+        assert_eq!(megabytes(101).cut(101, None, &POLICY), Some(91));
+        // Nothing goes that is not applied, however long the log is.
+        assert_eq!(megabytes(500).cut(50, None, &POLICY), Some(50));
+        assert_eq!(megabytes(500).cut(0, None, &POLICY), None);
+        // One entry that is larger than all that may be kept goes too, once it is applied.
+        let mut sizes = megabytes(1);
+        sizes.appended(2, 200 << 20);
+        assert_eq!(sizes.cut(1, None, &POLICY), Some(1));
+        assert_eq!(sizes.cut(2, None, &POLICY), Some(2));
+    }
+
+    #[test]
+    fn what_comes_after_a_snapshot_on_its_way_is_kept_for_who_gets_it() {
+        for (last, sent, expected) in [
+            (1200, 100, Some(100)),
+            (1200, 5000, Some(900)),
+            // Everything up to there is gone already.
+            (1200, 0, Some(0)),
+            (3999, 100, Some(100)),
+            // There is an end to it.
+            (4000, 100, Some(3700)),
+        ] {
+            assert_eq!(log(0..=last, 10).cut(last, Some(sent), &POLICY), expected, "{last} {sent}");
+        }
+        let mut sizes = log(0..=1200, 10);
+        sizes.purged(100);
+        assert_eq!(sizes.cut(1200, Some(100), &POLICY), None);
+        let sent = Sent::default();
+        assert_eq!(sent.first(), None);
+        let _first = sent.began(MemberId::from_u64(1), 7);
+        drop(sent.began(MemberId::from_u64(2), 5));
+        assert_eq!(sent.first(), Some(5), "it has not caught up yet");
+        let _again = sent.began(MemberId::from_u64(2), 9);
+        assert_eq!(sent.first(), Some(7));
+    }
+
+    #[test]
+    fn a_log_that_was_there_is_estimated() {
+        let sizes = LogSizes::estimated(100, 100_099, 1 << 30);
+        assert_eq!(sizes.spans.front().unwrap().first, 100);
+        assert_eq!(sizes.spans.back().unwrap().last, 100_099);
+        let upto =
+            sizes.cut(100_099, None, &LogPolicy { kept_entries: 1 << 40, ..POLICY }).unwrap();
+        // A hundredth of the bytes stays.
+        assert!((98_500..100_000).contains(&upto), "{upto}");
+        assert_eq!(LogSizes::estimated(5, 5, 7).spans, [Span { first: 5, last: 5, bytes: 7 }]);
+    }
+
+    #[test]
+    fn spans_follow_what_is_removed() {
+        let mut sizes = log(0..=999, 1);
+        sizes.purged(299);
+        sizes.truncated(900);
+        let ends = (sizes.spans.front().unwrap().first, sizes.spans.back().unwrap().last);
+        assert_eq!(ends, (300, 899));
+        // What is appended again goes on there; what goes on elsewhere is a span of its own.
+        sizes.appended(900, 1);
+        assert_eq!(sizes.spans.back().unwrap().last, 900);
+        sizes.purged(5000);
+        assert!(sizes.spans.is_empty());
+        sizes.appended(5001, 1);
+        assert_eq!(sizes.spans, [Span { first: 5001, last: 5001, bytes: 1 }]);
+        sizes.truncated(0);
+        assert!(sizes.spans.is_empty());
+    }
+}

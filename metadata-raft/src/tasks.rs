@@ -1,0 +1,8 @@
+//! Background tasks of a member.
+
+pub(crate) mod audit;
+pub(crate) mod duties;
+pub(crate) mod election;
+pub(crate) mod membership;
+pub(crate) mod probe;
+pub(crate) mod voting;

@@ -1,0 +1,128 @@
+//! Bringing lines to the member that leads, and seals to all others.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use coffer_model::encoding::{decode, encode};
+use coffer_proto::internal as pb;
+use coffer_proto::internal::member_service_client::MemberServiceClient;
+use coffer_service::grpc::call::contained;
+use coffer_service::observe::audit::{Batch, Outbox, Series};
+use tokio::time::{interval, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::audit::Events;
+use crate::cluster::clock::unix_ms;
+use crate::context::MemberContext;
+use crate::threads::blocking;
+
+/// How often lines are sealed.
+const SEAL_EVERY: Duration = Duration::from_secs(60);
+/// How long a member may take to keep lines.
+const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Nobody took the lines.
+pub(crate) struct NotTaken;
+
+/// Brings what this member writes down to whoever leads, until it is told to stop.
+pub(crate) async fn deliver(
+    outbox: Outbox,
+    events: Arc<Events>,
+    context: MemberContext,
+    stop: CancellationToken,
+) {
+    let send = |batches: Vec<Batch>| {
+        let (events, context) = (Arc::clone(&events), context.clone());
+        async move {
+            if context.leadership.is_mine() {
+                return keep(&events, batches, None).await;
+            }
+            let request = pb::AppendEventsRequest {
+                batches: encode(&batches).into(),
+                clock_ms: unix_ms(),
+                ..pb::AppendEventsRequest::default()
+            };
+            let leader = context.other_leader().ok_or(NotTaken)?;
+            let channel = context.channels.calls(leader).ok_or(NotTaken)?;
+            let mut client = MemberServiceClient::new(channel);
+            let answer = timeout(APPEND_TIMEOUT, contained(client.append_events(request))).await;
+            match answer {
+                Ok(Ok(answer)) => Ok(answer.get_ref().clock_ms),
+                // A program of a former release does not take any.
+                _ => Err(NotTaken),
+            }
+        }
+    };
+    outbox.deliver(stop, send).await;
+}
+
+/// Keeps lines of a process, by name and clock; of this one where none is given.
+async fn keep(
+    events: &Arc<Events>,
+    batches: Vec<Batch>,
+    of: Option<(String, u64)>,
+) -> Result<u64, NotTaken> {
+    let (events, now_ms) = (Arc::clone(events), unix_ms());
+    let kept = blocking(move || {
+        let (instance, sent_ms) = of.unwrap_or_else(|| (events.instance.clone(), now_ms));
+        batches.iter().for_each(|batch| events.append(batch, &instance, sent_ms, now_ms));
+    });
+    kept.await.map(|()| now_ms).map_err(|_| NotTaken)
+}
+
+impl Events {
+    /// Keeps lines that another process has sent; gives the time by this clock.
+    pub(crate) async fn take(
+        self: &Arc<Self>,
+        request: pb::AppendEventsRequest,
+        instance: String,
+    ) -> Result<u64, NotTaken> {
+        let batches: Vec<Batch> = decode("audit events", &request.batches).map_err(|_| NotTaken)?;
+        if !request.is_for_all {
+            return keep(self, batches, Some((instance, request.clock_ms))).await;
+        }
+        let events = Arc::clone(self);
+        let kept = blocking(move || {
+            let seals = batches.iter().flat_map(|batch| &batch.lines);
+            events.append_seals(seals.map(|line| &**line), unix_ms());
+        });
+        kept.await.map(|()| unix_ms()).map_err(|_| NotTaken)
+    }
+}
+
+/// Seals what has come each minute, and gives the seals to all other members, until it is told to stop.
+pub(crate) async fn seal_each_minute(
+    events: Arc<Events>,
+    context: MemberContext,
+    stop: CancellationToken,
+) {
+    let mut turn = interval(SEAL_EVERY);
+    turn.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let is_last = tokio::select! {
+            () = stop.cancelled() => true,
+            _ = turn.tick() => false,
+        };
+        let sealing = Arc::clone(&events);
+        let Ok(lines) = blocking(move || sealing.seal(unix_ms())).await else { return };
+        if is_last {
+            return;
+        }
+        if lines.is_empty() {
+            continue;
+        }
+        let batch = Batch { series: Series::Changes, run: 0, first: 0, lines };
+        let request = pb::AppendEventsRequest {
+            batches: encode(&vec![batch]).into(),
+            clock_ms: unix_ms(),
+            is_for_all: true,
+            instance: String::new(),
+        };
+        for member in context.group.others() {
+            let Some(channel) = context.channels.calls(member.id) else { continue };
+            let mut client = MemberServiceClient::new(channel);
+            // Who is not there has no such witness of this minute; the next seal covers it as well.
+            let _ = timeout(APPEND_TIMEOUT, contained(client.append_events(request.clone()))).await;
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! What a leader does for the group without being asked: it raises the version of the state machine once
+//! every member understands the next one, has names that were removed before core version 5 taken over, and what is past its
+//! retention purged, step by step.
+//!
+//! Nothing of this is remembered: a new leader finds in the state what is still to be done.
+
+use std::time::Duration;
+
+use coffer_metadata_core::state::{CORE_VERSION_HISTORY, CORE_VERSION_MAX};
+use coffer_metadata_core::{Command, query};
+use coffer_model::id::InodeId;
+use coffer_model::log::SystemOp;
+use coffer_proto::internal as pb;
+use coffer_proto::internal::member_service_client::MemberServiceClient;
+use coffer_service::grpc::call::contained;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::MemberContext;
+use crate::raft::proposer::Proposer;
+use crate::raft::read_index::Reads;
+use crate::threads::blocking;
+
+/// How often a leader looks whether there is something to do.
+const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The same while the group is not at the latest version of the state machine: users of a new cluster should meet nothing
+/// older.
+const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// How often it is tried so fast. A member of a former release may be there for days.
+const FAST_LOOKS_MAX: u32 = 100;
+/// How long a member may take to say which versions it understands.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+/// Inodes that take a step in one round: as many as one entry has room for.
+const PURGED_AT_ONCE: usize = 64;
+/// How long is purged between two looks at what else there is to do.
+const PURGED_FOR: Duration = Duration::from_secs(10);
+
+/// A leader's duties, on every member; they rest while another one leads.
+#[derive(Clone)]
+pub(crate) struct Duties {
+    pub(crate) context: MemberContext,
+    pub(crate) reads: Reads,
+    pub(crate) proposer: Proposer,
+}
+
+impl Duties {
+    /// Runs until it is told to stop.
+    pub(crate) async fn watch(self, stop: CancellationToken) {
+        let mut fast_looks = 0;
+        let mut is_latest = false;
+        loop {
+            let is_fast = !is_latest && fast_looks < FAST_LOOKS_MAX;
+            let pause = if is_fast { LOOK_AGAIN_AFTER } else { LOOK_EVERY };
+            tokio::select! {
+                () = stop.cancelled() => return,
+                () = sleep(pause) => {}
+            }
+            if !self.context.leadership.is_mine() {
+                continue;
+            }
+            fast_looks += u32::from(is_fast);
+            tokio::select! {
+                () = stop.cancelled() => return,
+                latest = self.look() => is_latest = latest,
+            }
+        }
+    }
+
+    /// Does what is to be done; says whether the group has the latest version of the state machine, with all it brings.
+    async fn look(&self) -> bool {
+        let view = self.reads.local();
+        let found = blocking(move || {
+            Ok::<_, coffer_metadata_core::TableError>((
+                query::core_version(&view)?,
+                query::history_since(&view)?,
+                query::purgeable(&view, PURGED_AT_ONCE)?,
+                query::next_purge(&view)?,
+            ))
+        });
+        let (version, history_since, purgeable, next_purge) = match found.await {
+            Ok(Ok(found)) => found,
+            Ok(Err(error)) => {
+                tracing::error!(%error, "the metadata store could not be read");
+                return false;
+            }
+            Err(_) => return false,
+        };
+        // Before there is a cluster there is no version.
+        let mut in_force = version;
+        while (1..CORE_VERSION_MAX).contains(&in_force) && self.raise(in_force + 1).await {
+            in_force += 1;
+        }
+        if in_force >= CORE_VERSION_HISTORY && history_since.is_none() {
+            self.take_over().await;
+        }
+        let clock = &self.context.group.clock;
+        if purgeable.is_empty() && next_purge.is_some_and(|next| next.unix_ms() <= clock.unix_ms())
+        {
+            // Log time stands still where nobody works.
+            self.proposer.nudge_tick();
+        }
+        self.purge(purgeable).await;
+        version == CORE_VERSION_MAX && history_since.is_some()
+    }
+
+    /// Has names from before history was kept taken over, with as long a pause after each step as it took.
+    async fn take_over(&self) {
+        let began = Instant::now();
+        while began.elapsed() < PURGED_FOR {
+            let step = Instant::now();
+            if self.proposer.propose(Command::System(SystemOp::TakeOver)).await.is_err() {
+                return;
+            }
+            let view = self.reads.local();
+            let found = blocking(move || query::history_since(&view));
+            let Ok(Ok(None)) = found.await else { return };
+            sleep(step.elapsed()).await;
+        }
+    }
+
+    /// Raises the version of the state machine, if every member understands it; says whether it is in force.
+    pub(crate) async fn raise(&self, version: u32) -> bool {
+        for member in self.context.group.others() {
+            let Some(channel) = self.context.channels.calls(member.id) else { return false };
+            let mut client = MemberServiceClient::new(channel);
+            let answer = contained(client.get_core_version(pb::GetCoreVersionRequest {}));
+            match timeout(ASK_TIMEOUT, answer).await {
+                Ok(Ok(answer)) if answer.get_ref().version_max >= version => {}
+                _ => return false,
+            }
+        }
+        let op = SystemOp::CoreVersion { version };
+        let is_raised = self.proposer.propose(Command::System(op)).await.is_ok();
+        if is_raised {
+            tracing::info!(version, "a later version of the state machine is in force");
+        }
+        is_raised
+    }
+
+    /// Takes steps of purging, each inode until it is gone or the time has come to look again. The steps of one
+    /// round go together into one entry; after each round the group has as long for everybody else.
+    async fn purge(&self, mut due: Vec<InodeId>) {
+        let began = Instant::now();
+        let mut steps = 0;
+        while !due.is_empty() && began.elapsed() < PURGED_FOR {
+            let round = Instant::now();
+            let step = |inode: &InodeId| {
+                let op = SystemOp::Purge { inode: *inode };
+                self.proposer.propose(Command::System(op))
+            };
+            let taken = join_all(due.iter().map(step)).await;
+            steps += taken.len();
+            if taken.iter().any(Result::is_err) {
+                return;
+            }
+            sleep(round.elapsed()).await;
+            let view = self.reads.local();
+            let found = blocking(move || query::purgeable(&view, PURGED_AT_ONCE));
+            let Ok(Ok(left)) = found.await else { return };
+            due = left;
+        }
+        if steps > 0 {
+            tracing::debug!(steps, "deleted files are purged");
+        }
+    }
+}

@@ -1,0 +1,274 @@
+//! From one leader to the next without a stall.
+//!
+//! - A leader that stops asks a follower with all of its log to campaign, and votes for it.
+//! - A member that starts campaigns only once it has heard the leader, or a majority that knows of none.
+//! - A voter that rejects a candidate because its log is too short campaigns itself.
+//!
+//! All of it only saves time. Who leads is decided by votes as ever: if the follower that was asked does not win, the next
+//! election begins when the leader falls silent.
+
+use std::time::Duration;
+
+use coffer_model::id::MemberId;
+use coffer_proto::internal as pb;
+use coffer_proto::internal::member_service_client::MemberServiceClient;
+use coffer_service::grpc::call::contained;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::context::MemberContext;
+use crate::raft::Vote;
+use crate::tasks::probe::Greeter;
+
+/// How long a stopping leader tries to have another member elected. After that it falls silent, which costs as much.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 10_000 } else { 1500 });
+/// The pause between two attempts to hand over.
+const RETRY_EVERY: Duration = Duration::from_millis(50);
+/// After so many surveys in a row without a majority a stopping leader gives up; others may be busy for a moment.
+const SURVEYS_WITHOUT_MAJORITY_MAX: u32 = 2;
+/// How often a stopping leader looks whether a follower has all of the log.
+const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// How long a follower may take to answer, and then to be elected, before the next attempt. An entry may have come in
+/// between, so that it lacks it.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(if cfg!(test) { 5000 } else { 300 });
+
+/// How often a member that starts asks the others whether somebody leads.
+const ASK_EVERY: Duration = Duration::from_millis(100);
+/// How long their answers may take.
+const ASK_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long a member that starts waits for a leader or a majority before it campaigns like any other.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// What came of handing over.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum HandOver {
+    /// Another member leads.
+    Done,
+    /// None has been elected yet.
+    Pending,
+    /// Nobody can be elected: even with this member there is no majority.
+    NoMajority,
+}
+
+/// Has another member elected. The caller leads and takes no more work.
+///
+/// Voters reject every candidate for as long as they have lately heard from a leader; the leader itself does not. In a
+/// group of three the votes of the candidate and of the leader are enough.
+pub(crate) async fn hand_over(greeter: &Greeter) -> HandOver {
+    let context = greeter.context();
+    let trying = async {
+        for attempt in 0.. {
+            let follower = follower_with_all(context, attempt).await;
+            match elect(context, follower).await {
+                Ok(()) => return,
+                Err(why) => tracing::info!(%follower, why, "another attempt to hand over"),
+            }
+            sleep(RETRY_EVERY).await;
+        }
+    };
+    // Where the whole cluster is stopped, no member need wait for the others.
+    let no_majority = async {
+        let mut failed = 0;
+        while failed < SURVEYS_WITHOUT_MAJORITY_MAX {
+            let survey = LeaderSurvey::of(context.group.me, &who_leads(greeter).await);
+            failed = if survey == LeaderSurvey::TooFew { failed + 1 } else { 0 };
+            sleep(RETRY_EVERY).await;
+        }
+    };
+    // A follower that was asked in an earlier attempt may still win.
+    tokio::select! {
+        () = trying => HandOver::Done,
+        () = no_majority => HandOver::NoMajority,
+        is_done = another_leads(context, HAND_OVER_TIMEOUT) => {
+            if is_done { HandOver::Done } else { HandOver::Pending }
+        }
+    }
+}
+
+/// Waits until another member leads; says whether that came in time.
+async fn another_leads(context: &MemberContext, within: Duration) -> bool {
+    let me = context.group.me.as_u64();
+    let is_another = |leader: &u64| *leader != me;
+    let waiting = context.leadership.raft.wait(Some(within));
+    let led = waiting
+        .metrics(|metrics| metrics.current_leader.as_ref().is_some_and(is_another), "hand over");
+    led.await.is_ok()
+}
+
+/// A voter that can be reached and has all of the log; with each attempt the next one, if there are several.
+async fn follower_with_all(context: &MemberContext, attempt: usize) -> MemberId {
+    loop {
+        let mut candidates = context.followers_with_all();
+        candidates.retain(|member| context.channels.reached(*member));
+        if let Some(member) = candidates.iter().cycle().nth(attempt % candidates.len().max(1)) {
+            return *member;
+        }
+        sleep(LOOK_EVERY).await;
+    }
+}
+
+/// Has a follower campaign, and waits until another member leads.
+async fn elect(context: &MemberContext, follower: MemberId) -> Result<(), &'static str> {
+    let channel = context.channels.calls(follower).ok_or("it has no address")?;
+    let mut client = MemberServiceClient::new(channel);
+    let asked = contained(client.take_lead(pb::TakeLeadRequest {}));
+    let answer = timeout(ELECTION_TIMEOUT, asked).await;
+    answer.map_err(|_| "it does not answer")?.map_err(|_| "it refuses")?;
+    if another_leads(context, ELECTION_TIMEOUT).await { Ok(()) } else { Err("it is not elected") }
+}
+
+impl MemberContext {
+    /// Voters whose log is known to be as long as this leader's.
+    fn followers_with_all(&self) -> Vec<MemberId> {
+        let metrics = self.leadership.raft.metrics();
+        let metrics = metrics.borrow();
+        let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        let matched = metrics.replication.iter().flatten();
+        let last = metrics.last_log_index;
+        matched
+            .filter(|(id, at)| {
+                **id != metrics.id && voters.contains(id) && at.map(|at| at.index) >= last
+            })
+            .map(|(id, _)| MemberId::from_u64(*id))
+            .collect()
+    }
+}
+
+/// What the other members say about who leads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum LeaderSurvey {
+    /// Some member leads, and its heartbeat is about to arrive.
+    Led,
+    /// A majority answered, and knows of no leader.
+    NotLed,
+    /// Too few answered to tell.
+    TooFew,
+}
+
+impl LeaderSurvey {
+    /// Each answer names the leader, if the member knows of one; there is none from a member that did not answer.
+    fn of(me: MemberId, answers: &[Option<Option<u64>>]) -> Self {
+        // Whoever still names this member means the time before its start.
+        let leads =
+            |answer: &Option<Option<u64>>| answer.flatten().is_some_and(|id| id != me.as_u64());
+        let answered = answers.iter().flatten().count();
+        if answers.iter().any(leads) {
+            Self::Led
+        } else if (answered + 1) * 2 > answers.len() + 1 {
+            Self::NotLed
+        } else {
+            Self::TooFew
+        }
+    }
+}
+
+/// Lets a member that has just started campaign, once it has heard from the leader, or from a majority that there is
+/// none: a candidate that the leader has only not reached yet would raise the term and cause another election. From then
+/// on it also campaigns where it has rejected a candidate.
+pub(crate) async fn watch(greeter: Greeter, stop: CancellationToken) {
+    let context = greeter.context().clone();
+    let watching = async {
+        context.voting.begun().await;
+        wait_until_electable(&greeter).await;
+        context.leadership.raft.runtime_config().elect(true);
+        let mut rejected = context.leadership.rejected_candidate.subscribe();
+        while rejected.changed().await.is_ok() {
+            let candidate = *rejected.borrow_and_update();
+            if let Some(candidate) = candidate {
+                campaign_after_rejecting(&context, candidate).await;
+            }
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        () = watching => {}
+    }
+}
+
+/// Campaigns in the place of a candidate that this member has rejected because its log is too short.
+///
+/// A leader that is killed at work may leave followers with logs of different lengths. If the timer of the shorter one
+/// runs out first, the longer one would wait for its own timer; and once more if its vote is rejected, as happens where
+/// the other has voted for itself in the same term.
+async fn campaign_after_rejecting(context: &MemberContext, candidate: MemberId) {
+    let (leadership, me) = (&context.leadership, context.group.me);
+    let vote = || leadership.raft.metrics().borrow().vote;
+    let is_for = |vote: &Vote, member: MemberId| {
+        !vote.is_committed() && vote.leader_id().node_id == member.as_u64()
+    };
+    let (before, heard) = (vote(), leadership.heartbeats.last());
+    // If the candidate wins without our vote, its heartbeat arrives soon. If only the candidate has lost contact, the
+    // old leader's heartbeat does.
+    let soon = Instant::now() + leadership.heartbeat;
+    sleep_until(heard.map_or(soon, |heard| soon.max(heard + leadership.lease))).await;
+    let mut now = vote();
+    let has_another = now != before && !is_for(&now, me) && !is_for(&now, candidate);
+    if has_another || leadership.heartbeats.last() != heard || leadership.is_mine() {
+        return;
+    }
+    // A second time only if the candidate has voted for itself again.
+    for _ in 0..2 {
+        // This member's own timer may have been faster.
+        let campaigns = is_for(&now, me);
+        if !campaigns
+            && (context.here().is_err() || leadership.raft.trigger().elect().await.is_err())
+        {
+            return;
+        }
+        let is_decided = |vote: &Vote| *vote != now && !is_for(vote, me);
+        let waiting = leadership.raft.wait(Some(ELECTION_TIMEOUT));
+        let decided = waiting.metrics(|metrics| is_decided(&metrics.vote), "an election").await;
+        match decided {
+            Ok(decided) if is_for(&decided.vote, candidate) => now = decided.vote,
+            _ => return,
+        }
+    }
+}
+
+async fn wait_until_electable(greeter: &Greeter) {
+    let context = greeter.context();
+    let began = Instant::now();
+    while began.elapsed() < SURVEY_TIMEOUT {
+        if context.leadership.leader().is_some() {
+            return;
+        }
+        let survey = LeaderSurvey::of(context.group.me, &who_leads(greeter).await);
+        if survey == LeaderSurvey::NotLed {
+            return;
+        }
+        sleep(ASK_EVERY).await;
+    }
+}
+
+/// Which member each of the others takes for the leader, where it answers.
+async fn who_leads(greeter: &Greeter) -> Vec<Option<Option<u64>>> {
+    let answers = greeter.greet_all(ASK_TIMEOUT).await;
+    answers.into_iter().map(|answer| answer.map(|answer| answer.leader_id)).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_member_that_starts_campaigns_where_a_majority_knows_of_no_leader() {
+        let me = MemberId::from_u64(1);
+        let none = Some(None);
+        for (answers, expected) in [
+            (&[][..], LeaderSurvey::NotLed),
+            (&[none, None], LeaderSurvey::NotLed),
+            (&[none, none], LeaderSurvey::NotLed),
+            (&[None, None], LeaderSurvey::TooFew),
+            (&[none, Some(Some(2))], LeaderSurvey::Led),
+            (&[None, Some(Some(2))], LeaderSurvey::Led),
+            // It led itself before it was started again.
+            (&[none, Some(Some(1))], LeaderSurvey::NotLed),
+            (&[None], LeaderSurvey::TooFew),
+            (&[none], LeaderSurvey::NotLed),
+            (&[none, None, None, None], LeaderSurvey::TooFew),
+            (&[none, none, None, None], LeaderSurvey::NotLed),
+        ] {
+            assert_eq!(LeaderSurvey::of(me, answers), expected, "{answers:?}");
+        }
+    }
+}

@@ -1,0 +1,288 @@
+//! Members greet each other, again and again. With each greeting both sides learn that the other is there, how its
+//! process does, how far it has come, and whether it has the same log.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coffer_metadata_core::query;
+use coffer_model::id::MemberId;
+use coffer_proto::internal as pb;
+use coffer_proto::internal::member_service_client::MemberServiceClient;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::{cause_of, reason_of, status};
+use coffer_service::process::status::ProcessWatch;
+use futures_util::future::join_all;
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use crate::cluster::disk_space::Volume;
+use crate::cluster::liveness::Seat;
+use crate::context::{MemberContext, stopping, store_failed};
+use crate::raft::divergence::{Comparison, compare, newest};
+use crate::raft::read_index::Reads;
+use crate::threads::blocking;
+
+/// How often each member greets all others.
+const GREET_EVERY: Duration = Duration::from_secs(1);
+/// How long a new group is given until all members have found out that it is new.
+const ALL_VOTE_WITHIN: Duration = Duration::from_secs(5);
+/// The pause between two looks for that.
+const AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// How long the answer may take.
+const GREET_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Greets, and answers greetings. Clones are of the same member.
+#[derive(Clone)]
+pub(crate) struct Greeter {
+    context: MemberContext,
+    reads: Reads,
+    process: Arc<ProcessWatch>,
+    /// Cancelled once most members have another log than this one.
+    outnumbered: CancellationToken,
+}
+
+impl Greeter {
+    pub(crate) fn new(context: MemberContext, reads: Reads, process: Arc<ProcessWatch>) -> Self {
+        Self { context, reads, process, outnumbered: CancellationToken::new() }
+    }
+
+    pub(crate) const fn context(&self) -> &MemberContext {
+        &self.context
+    }
+
+    /// Completes once most members are known to have another log than this one.
+    pub(crate) async fn outnumbered(&self) {
+        self.outnumbered.cancelled().await;
+    }
+
+    /// Greets all others until it is told to stop.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        let mut tick = interval(GREET_EVERY);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                () = stop.cancelled() => return,
+                _ = tick.tick() => {}
+            }
+            self.context.heard.look(&self.context.group.descriptor(), Instant::now());
+            tokio::select! {
+                () = stop.cancelled() => return,
+                answers = self.greet_all(GREET_TIMEOUT) => self.fall_silent_if_unreached(&answers),
+            }
+            self.look_at_room();
+        }
+    }
+
+    /// Lets the others elect another leader where they cannot reach this one.
+    fn fall_silent_if_unreached(&self, answers: &[Option<pb::GreetResponse>]) {
+        let leadership = &self.context.leadership;
+        // Twice as long as it takes to find out that there is no leader.
+        if leadership.is_mine() && leadership.silence.heed(answers, leadership.patience * 2) {
+            tracing::warn!(
+                "the other members cannot reach this one: it lets them elect another leader"
+            );
+        }
+    }
+
+    /// Notes how much room the members' volumes have, this one's and those that were told.
+    fn look_at_room(&self) {
+        let own = self.process.look();
+        let own = Volume { size_bytes: own.volume_size_bytes, free_bytes: own.volume_free_bytes };
+        let others = self.context.group.others().into_iter().map(|member| {
+            let told = self.context.heard.process(Seat::Member(member.id)).unwrap_or_default();
+            Volume { size_bytes: told.volume_size_bytes, free_bytes: told.volume_free_bytes }
+        });
+        let volumes: Vec<Volume> = others.chain([own]).collect();
+        if self.context.room.note(&volumes) {
+            let is_low = self.context.room.is_low();
+            tracing::warn!(is_low, "the room on the volumes of the metadata members has changed");
+        }
+    }
+
+    /// Greets all others at once; gives the answer of each that is there.
+    pub(crate) async fn greet_all(&self, within: Duration) -> Vec<Option<pb::GreetResponse>> {
+        let others: Vec<MemberId> = self.context.group.others().iter().map(|it| it.id).collect();
+        let answers = join_all(others.iter().map(|member| self.greet(*member, within))).await;
+        if self.context.histories.is_outnumbered(&others) {
+            self.outnumbered.cancel();
+        }
+        answers
+    }
+
+    /// Waits until all others vote, but not for long.
+    pub(crate) async fn until_all_vote(&self) {
+        let votes = |it: &Option<pb::GreetResponse>| it.as_ref().is_some_and(|it| !it.votes_later);
+        let waiting = async {
+            while !self.greet_all(GREET_TIMEOUT).await.iter().all(votes) {
+                sleep(AGAIN_AFTER).await;
+            }
+        };
+        // Who is late has to be given the log first.
+        let _ = timeout(ALL_VOTE_WITHIN, waiting).await;
+    }
+
+    /// Greets one; gives its answer, if it is there.
+    pub(crate) async fn greet(
+        &self,
+        member: MemberId,
+        within: Duration,
+    ) -> Option<pb::GreetResponse> {
+        let channel = self.context.channels.calls(member)?;
+        let mark = self.newest().await.ok()?;
+        let request = pb::GreetRequest {
+            process: Some(self.process_status()),
+            mark: mark.clone(),
+            same_log: self.context.histories.is_same(member),
+            successors: Vec::new(),
+        };
+        let answer = match timeout(within, self.call(channel, request)).await {
+            Ok(Ok(answer)) => answer,
+            // A member of a release that knows no greetings is there as well.
+            Ok(Err(status)) if status.code() == Code::Unimplemented => pb::GreetResponse::default(),
+            Ok(Err(status)) => {
+                self.context.channels.note_missed(member, &cause_of(&status));
+                return None;
+            }
+            Err(_) => {
+                self.context.channels.note_missed(member, "it does not answer in time");
+                return None;
+            }
+        };
+        self.context.heard.note(Seat::Member(member), Instant::now());
+        self.context.channels.note_greeted(member, !answer.votes_later);
+        if let Some(is_same) = self.is_same(mark.as_ref(), &answer).await {
+            self.note(member, is_same);
+        }
+        Some(answer)
+    }
+
+    /// Greets, and once more with the descriptors that name this member, where an older one is known.
+    async fn call(
+        &self,
+        channel: Channel,
+        mut request: pb::GreetRequest,
+    ) -> Result<pb::GreetResponse, Status> {
+        let mut client = MemberServiceClient::new(channel);
+        let refused = match contained(client.greet(request.clone())).await {
+            Ok(answer) => return Ok(answer.into_inner()),
+            Err(status) => status,
+        };
+        let reason = reason_of(&refused).filter(|reason| reason.code == "NOT_IN_DESCRIPTOR");
+        let known = reason.and_then(|reason| reason.metadata.get("number")?.parse().ok());
+        let Some(known) = known else { return Err(refused) };
+        let view = self.reads.local();
+        let successors = blocking(move || query::successors(&view, known)).await;
+        let successors = successors.map_err(|_| stopping())?.map_err(store_failed)?;
+        request.successors = successors.into_iter().map(Into::into).collect();
+        Ok(contained(client.greet(request)).await?.into_inner())
+    }
+
+    /// Whether who answered has the same log as this member; none if the store cannot be read.
+    async fn is_same(&self, own: Option<&pb::LogMark>, answer: &pb::GreetResponse) -> Option<bool> {
+        if answer.other_log {
+            return Some(false);
+        }
+        match (own, &answer.mark) {
+            // A log without entries is the beginning of any. Members of a release without marks say nothing either.
+            (None, _) | (_, None) => Some(true),
+            // Theirs is as long, and has our newest entry.
+            (Some(own), Some(theirs)) if theirs.sequence >= own.sequence => Some(true),
+            (Some(_), Some(theirs)) => {
+                Some(self.compare(theirs.clone()).await.ok()? != Comparison::Other)
+            }
+        }
+    }
+
+    /// Answers a greeting of another member.
+    pub(crate) async fn answer(
+        &self,
+        member: MemberId,
+        request: pb::GreetRequest,
+    ) -> Result<pb::GreetResponse, Status> {
+        if let Some(process) = &request.process {
+            self.context.heard.note_process(Seat::Member(member), process);
+        }
+        let mut answer = pb::GreetResponse {
+            leader_id: self.context.leadership.heard_of().map(|leader| leader.as_u64()),
+            stage: self.context.stage().into(),
+            unreached: self.context.channels.is_unreached(member),
+            votes_later: !self.context.voting.is_voter(),
+            ..pb::GreetResponse::default()
+        };
+        let compared = match request.mark {
+            Some(mark) => {
+                answer.mark = self.newest().await?;
+                Some(self.compare(mark).await?)
+            }
+            None => None,
+        };
+        answer.other_log = compared == Some(Comparison::Other);
+        match compared {
+            Some(Comparison::Same) | None => self.note(member, true),
+            Some(Comparison::Other) => self.note(member, false),
+            // Only the caller's log is long enough to tell. Until it has, it is asked before it may speak in Raft's name.
+            Some(Comparison::Beyond) => match request.same_log {
+                Some(is_same) => self.note(member, is_same),
+                None => self.context.histories.forget(member),
+            },
+        }
+        Ok(answer)
+    }
+
+    /// Whether a member may speak to this one in Raft's name: not if it has another log. Who was not compared since
+    /// the start is compared first.
+    pub(crate) async fn admit(&self, member: MemberId) -> Result<(), Status> {
+        if self.context.histories.is_same(member).is_none() {
+            self.greet(member, GREET_TIMEOUT).await;
+        }
+        match self.context.histories.is_same(member) {
+            Some(true) => Ok(()),
+            Some(false) => {
+                let text =
+                    "the two metadata members have different logs: one volume is from another time";
+                Err(status(Code::Unavailable, "OTHER_LOG", text, &[]))
+            }
+            None => {
+                let text = "this metadata member has not compared its log with the caller's yet";
+                Err(status(Code::Unavailable, "NOT_COMPARED", text, &[]))
+            }
+        }
+    }
+
+    fn note(&self, member: MemberId, is_same: bool) {
+        if !self.context.histories.note(member, is_same) {
+            return;
+        }
+        if is_same {
+            tracing::debug!(%member, "a member has the same log");
+        } else {
+            tracing::error!(%member, "a member has another log than this one: one volume is from another time");
+        }
+    }
+
+    /// How this process does.
+    pub(crate) fn process_status(&self) -> pb::ProcessStatus {
+        let status = self.process.look();
+        pb::ProcessStatus {
+            certificate_expiry_ms: status.certificate_expiry_ms,
+            certificate_start_ms: status.certificate_start_ms,
+            volume_size_bytes: status.volume_size_bytes,
+            volume_free_bytes: status.volume_free_bytes,
+            clock_ms: status.clock_ms,
+        }
+    }
+
+    async fn newest(&self) -> Result<Option<pb::LogMark>, Status> {
+        let view = self.reads.local();
+        let found = blocking(move || newest(&view)).await.map_err(|_| stopping())?;
+        found.map_err(store_failed)
+    }
+
+    async fn compare(&self, mark: pb::LogMark) -> Result<Comparison, Status> {
+        let view = self.reads.local();
+        let compared = blocking(move || compare(&view, &mark)).await;
+        compared.map_err(|_| stopping())?.map_err(store_failed)
+    }
+}
