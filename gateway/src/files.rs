@@ -22,8 +22,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_client::transport::pinning::{Pinned, StateDir};
-use coffer_client::types::progress::Silent;
+use coffer_client::{Pinned, StateDir};
+use coffer_client::Silent;
 use coffer_client::{
     ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, PutOptions, Session,
     SetBackMode, Which,

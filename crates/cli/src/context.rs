@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_client::{Authority, ClientError, Endpoint, Engine, Reach, Session, SessionFile};
 use coffer_proto::v1::GetStatusResponse;
 use serde_json::Value;

@@ -38,10 +38,13 @@ use crate::metadata::inode::{FIRST_KEY, Keys, seal_attributes};
 use crate::metadata::verify::{Checked, Verifier, user_record};
 use crate::session::Session;
 use crate::session::state::SessionState;
-use crate::transport::pinning::{Endpoint, Pinned, StateDir};
+use crate::transport::pinning::{Endpoint, Pinned};
+use crate::local::state_dir::StateDir;
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
 use crate::types::error::ClientError;
-use crate::util::clock::LogClock;
+use crate::types::clock::LogClock;
+use crate::types::clock::now_ns;
+use crate::metadata::inode::HOME_MODE;
 
 mod pins;
 mod renewal;
@@ -55,8 +58,6 @@ const LOGIN_EXPIRED: &str = "LOGIN_EXPIRED";
 const LOGIN_ATTEMPTS: u32 = 3;
 /// How often a session is signed anew because log time was guessed wrong.
 const SESSION_ATTEMPTS: u32 = 3;
-/// Permission bits of a new home.
-pub(crate) const HOME_MODE: u32 = 0o755;
 
 /// A cluster somebody wants to use, before they are logged in.
 pub struct Engine {
@@ -784,8 +785,3 @@ pub(crate) fn register_op(
     Ok((user, PlannedOp::new(op, blobs)))
 }
 
-/// This machine's clock, as files have it.
-pub(crate) fn now_ns() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
-}

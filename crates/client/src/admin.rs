@@ -19,10 +19,11 @@ use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
 
 use crate::namespace::usage;
-use crate::transport::pinning::{Endpoint, Pinned, StateDir, later};
+use crate::transport::pinning::{Endpoint, Pinned, later};
+use crate::local::state_dir::StateDir;
 use crate::transport::{GatewayTransport, Transport};
 use crate::types::error::ClientError;
-use crate::util::clock::own_ms;
+use crate::types::clock::own_ms;
 
 /// A cluster, as an administrator sees it.
 pub struct Administration {

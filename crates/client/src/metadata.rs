@@ -6,3 +6,107 @@ pub(crate) mod inode;
 pub(crate) mod known_keys;
 pub(crate) mod shares;
 pub(crate) mod verify;
+pub(crate) mod skipped;
+
+use std::sync::Arc;
+
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::UserName;
+
+use self::commit::Changes;
+use self::connection::Connection;
+use self::inode::Directory;
+use self::known_keys::People;
+use self::shares::Shares;
+use self::skipped::Skipped;
+use self::verify::Questions;
+use crate::types::error::ClientError;
+
+/// A user's view of the metadata at one revision. Clones share their queues and caches.
+#[derive(Clone)]
+pub(crate) struct Metadata {
+    shared: Arc<Shared>,
+    /// The revision that is read; none for the present.
+    at: Option<u64>,
+    /// Where a tolerant view records what its listings skip.
+    skipped: Option<Skipped>,
+}
+
+struct Shared {
+    connection: Arc<Connection>,
+    name: UserName,
+    home: Arc<Directory>,
+    questions: Questions,
+    changes: Changes,
+    shares: Shares,
+}
+
+impl Metadata {
+    /// Starts the queues that batch queries and changes.
+    pub(crate) fn start(connection: Arc<Connection>, name: UserName, home: Directory) -> Self {
+        let shared = Shared {
+            questions: Questions::start(&connection),
+            changes: Changes::start(Arc::clone(&connection)),
+            shares: Shares::default(),
+            home: Arc::new(home),
+            connection,
+            name,
+        };
+        Self { shared: Arc::new(shared), at: None, skipped: None }
+    }
+
+    /// The same view of an earlier revision.
+    pub(crate) fn at_revision(&self, at: u64) -> Self {
+        Self { at: Some(at), ..self.clone() }
+    }
+
+    /// The revision that is read; 0 for the present.
+    pub(crate) fn at(&self) -> u64 {
+        self.at.unwrap_or_default()
+    }
+
+    pub(crate) fn is_past(&self) -> bool {
+        self.at.is_some()
+    }
+
+    /// The queue of changes, which only a view of the present has.
+    pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
+        match self.at {
+            None => Ok(&self.shared.changes),
+            Some(_) => Err(ClientError::Invalid { what: "the past cannot be changed".to_owned() }),
+        }
+    }
+
+    pub(crate) fn connection(&self) -> &Arc<Connection> {
+        &self.shared.connection
+    }
+
+    pub(crate) fn name(&self) -> &UserName {
+        &self.shared.name
+    }
+
+    /// The root of the user's own home.
+    pub(crate) fn own_home(&self) -> &Arc<Directory> {
+        &self.shared.home
+    }
+
+    pub(crate) fn people(&self) -> &People {
+        &self.connection().people
+    }
+
+    pub(crate) fn questions(&self) -> &Questions {
+        &self.shared.questions
+    }
+
+    fn home(&self) -> InodeId {
+        self.own_home().inode
+    }
+
+    fn principal(&self) -> PrincipalId {
+        self.connection().principal
+    }
+
+    fn shares(&self) -> &Shares {
+        &self.shared.shares
+    }
+}

@@ -8,5 +8,5 @@ pub(crate) mod names;
 pub(crate) mod relink;
 pub(crate) mod resolve;
 pub(crate) mod usage;
-pub mod walk;
+pub(crate) mod walk;
 pub(crate) mod write;

@@ -42,9 +42,10 @@ use crate::account::{AccountOptions, Engine, NewKeys, register_op};
 use crate::metadata::commit::{Signing, Submitted, submit};
 use crate::session::Session;
 use crate::session::state::SessionState;
-use crate::transport::pinning::{Pinned, StateDir};
+use crate::transport::pinning::Pinned;
+use crate::local::state_dir::StateDir;
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
-use crate::util::clock::LogClock;
+use crate::types::clock::LogClock;
 
 pub(crate) mod peers;
 

@@ -20,10 +20,11 @@ use tokio::time::timeout;
 
 use crate::file::input::Source;
 use crate::file::upload::{Committed, NewContent, Target};
-use crate::namespace::resolve::{Located, attrs_and_head};
+use crate::metadata::inode::Located;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::testing::{FakeCluster, KEEP_MS, START_MS, TestUser};
-use crate::transport::pinning::StateDir;
+use crate::local::state_dir::StateDir;
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutOptions, WriteOptions};
 use crate::types::progress::{Report, Silent, Tally};
@@ -706,13 +707,13 @@ async fn time_that_was_guessed_wrong_is_corrected() {
     for later_ms in [3600, 7200, 7205] {
         world.cluster.tick(START_MS + later_ms * 1000);
         let name = "dir".parse().unwrap();
-        let home = Arc::clone(world.session.own_home());
+        let home = Arc::clone(world.session.metadata.own_home());
         let (_, op) = world.session.new_directory(&home, &name, None, 0o755, 0);
-        let outcome = world.session.changes().unwrap().apply(op.clone()).await.unwrap();
+        let outcome = world.session.metadata.changes().unwrap().apply(op.clone()).await.unwrap();
         assert_eq!(outcome.is_ok(), later_ms == 3600, "afterwards the name is in use");
         if later_ms == 3600 {
             // The very same op again: it was applied, and its answer lost.
-            assert!(world.session.changes().unwrap().apply(op).await.unwrap().is_ok());
+            assert!(world.session.metadata.changes().unwrap().apply(op).await.unwrap().is_ok());
         }
     }
     world.cluster.tick(START_MS + 13 * 3600 * 1000);

@@ -21,7 +21,7 @@ mod cluster;
 mod direct;
 mod gateway;
 mod peers;
-pub mod pinning;
+pub(crate) mod pinning;
 mod repeat;
 mod servers;
 mod unreached;
@@ -31,7 +31,6 @@ pub use cluster::{ChunkRoute, ClusterTransport};
 pub use gateway::GatewayTransport;
 pub use peers::{PeerEvents, PeersTransport};
 pub use repeat::Repeats;
-pub(crate) use unreached::{NO_CONNECTION, NOT_TRUSTED, SERVER};
 pub use unreached::{way_out, when_waiting};
 
 /// What a call comes to.

@@ -4,4 +4,4 @@ pub(crate) mod check;
 pub(crate) mod get;
 pub(crate) mod put;
 pub(crate) mod restore;
-pub mod sync;
+pub(crate) mod sync;

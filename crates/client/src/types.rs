@@ -1,7 +1,9 @@
 //! The values that callers pass in and get back: options, results, progress and errors.
 
-pub mod error;
+pub(crate) mod error;
 pub(crate) mod filter;
-pub mod options;
-pub mod progress;
+pub(crate) mod options;
+pub(crate) mod progress;
 pub(crate) mod proxy;
+pub(crate) mod stat;
+pub(crate) mod clock;

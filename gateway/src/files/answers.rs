@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_client::types::progress::Report;
+use coffer_client::Report;
 use coffer_client::{
     AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Session, Stat, TrashItem, VersionInfo,
 };

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_client::types::progress::Report;
+use coffer_client::Report;
 use coffer_client::{ClientError, PieceStream};
 use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
@@ -322,7 +322,7 @@ fn new_id() -> Result<String, Status> {
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
-    use coffer_client::types::progress::Transfer;
+    use coffer_client::Transfer;
     use coffer_model::hash::Hash;
     use coffer_service::grpc::status::reason_of;
 

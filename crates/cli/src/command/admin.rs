@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Args;
 use coffer_client::admin::Affected;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_client::{Administration, AuditEvents, Authority, ClientError, Endpoint};
 use coffer_model::audit::EventQuery;
 use coffer_model::descriptor::Descriptor;

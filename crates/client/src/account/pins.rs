@@ -78,8 +78,8 @@ mod tests {
     use super::*;
     use crate::metadata::verify::Checked;
     use crate::testing::{FakeCluster, TestUser};
-    use crate::transport::pinning::StateDir;
-    use crate::util::clock::LogClock;
+    use crate::local::state_dir::StateDir;
+    use crate::types::clock::LogClock;
 
     fn account(user: &TestUser) -> Account {
         let object = Object::User(user.name.clone());

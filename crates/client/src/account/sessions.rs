@@ -15,7 +15,7 @@ use coffer_proto::QUERIES_PER_READ;
 use crate::metadata::commit::PlannedOp;
 use crate::session::Session;
 use crate::types::error::ClientError;
-use crate::util::clock::own_ms;
+use crate::types::clock::own_ms;
 
 /// What begins and ends sessions in the audit log.
 const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
@@ -65,7 +65,7 @@ impl Session {
         let mut open = Vec::new();
         for some in ids.chunks(QUERIES_PER_READ) {
             let leaves =
-                futures_util::future::try_join_all(some.iter().map(|id| self.session_leaf(*id)))
+                futures_util::future::try_join_all(some.iter().map(|id| self.metadata.session_leaf(*id)))
                     .await?;
             for (id, leaf) in some.iter().zip(leaves) {
                 let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
@@ -105,7 +105,7 @@ impl Session {
         let expected = Some(LeafHash::of(&self.connection().cluster, &object, None, &open));
         let leaf = SessionLeaf { certificate, closed: true };
         let op = Op::CloseSession { session: Change { key, expected, leaf } };
-        let outcome = self.changes()?.apply(PlannedOp::new(op, Vec::new())).await?;
+        let outcome = self.metadata.changes()?.apply(PlannedOp::new(op, Vec::new())).await?;
         outcome.map_err(|rejection| ClientError::rejected(rejection, "the session"))?;
         self.save_marks().await
     }
@@ -138,5 +138,11 @@ impl Session {
             }
         }
         Ok(opened.into_iter().collect())
+    }
+
+    /// Ends the session in the log, so that its key counts no more. The caller wipes the session file,
+    /// whatever this comes to.
+    pub async fn close(&self) -> Result<(), ClientError> {
+        self.close_session(self.signed_certificate().clone()).await
     }
 }

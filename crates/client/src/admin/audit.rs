@@ -19,7 +19,7 @@ use crate::admin::Administration;
 use crate::session::Session;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
-use crate::util::clock::own_ms;
+use crate::types::clock::own_ms;
 
 /// Lines of one page.
 const PAGE_SIZE: u32 = 1000;

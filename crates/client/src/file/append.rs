@@ -18,7 +18,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::{Base, Rejection};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::account::now_ns;
+use crate::types::clock::now_ns;
 use crate::file::edit::{Made, Plan, too_many_slots};
 use crate::file::reader::Content;
 use crate::metadata::commit::SLOT_CHANGE_BYTES;
@@ -59,33 +59,36 @@ impl Incoming {
     }
 }
 
-pub(crate) async fn write_from(
-    session: &Session,
-    reader: Box<dyn Read + Send>,
-    name: &Path,
-    path: &RemotePath,
-    offset: Option<u64>,
-    options: &WriteOptions,
-) -> Result<Report, ClientError> {
-    session.write_source(Source::stream(reader, name), path, offset, options).await
-}
-
-pub(crate) async fn write_from_file(
-    session: &Session,
-    local: &Path,
-    path: &RemotePath,
-    offset: Option<u64>,
-    options: &WriteOptions,
-) -> Result<Report, ClientError> {
-    let file = File::open(local).map_err(|error| ClientError::local("read", local, error))?;
-    let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
-    if !found.is_file() {
-        return session.write_from(Box::new(file), local, path, offset, options).await;
-    }
-    session.write_source(Source::file(file, local)?, path, offset, options).await
-}
-
 impl Session {
+    /// Writes all that a reader gives at an offset of a file, or at its end where there is none. `name` is what the
+    /// reader is called in messages.
+    pub async fn write_from(
+        &self,
+        reader: Box<dyn Read + Send>,
+        name: &Path,
+        path: &RemotePath,
+        offset: Option<u64>,
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        self.write_source(Source::stream(reader, name), path, offset, options).await
+    }
+
+    /// As [`Self::write_from`], with the content of a local file.
+    pub async fn write_from_file(
+        &self,
+        local: &Path,
+        path: &RemotePath,
+        offset: Option<u64>,
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        let file = File::open(local).map_err(|error| ClientError::local("read", local, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+        if !found.is_file() {
+            return self.write_from(Box::new(file), local, path, offset, options).await;
+        }
+        self.write_source(Source::file(file, local)?, path, offset, options).await
+    }
+
     async fn write_source(
         &self,
         source: Source,
@@ -222,3 +225,5 @@ impl Session {
         })
     }
 }
+
+

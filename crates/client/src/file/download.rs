@@ -10,100 +10,108 @@ use coffer_crypto::plaintext::Plaintext;
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use futures_util::stream::{StreamExt, TryStreamExt};
+use coffer_model::op::Op;
 
 use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
-use crate::file::upload::{blocking, plain_attrs};
+use crate::file::upload::blocking;
+use crate::metadata::inode::plain_attrs;
 use crate::local::dir::{LocalDir, Unfinished};
 use crate::metadata::inode::{Found, open_attributes};
 use crate::namespace::resolve::all_of_a_small_file;
-use crate::peer::published::count_fetched;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::shares::PUBLIC;
 
 /// Permission bits of a local file where the remote one has no attributes to say them.
 const FILE_MODE: u32 = 0o600;
 
-pub(crate) async fn open(
-    session: &Session,
-    path: &RemotePath,
-    version: Option<u64>,
-) -> Result<FileReader, ClientError> {
-    let (_, mut content) = session.content(path, version).await?;
-    let (length, file) = (content.length, (content.inode, content.head.version));
-    content.sources = session.sources().of_file(file, length, false).await;
-    Ok(FileReader::new(session, content, 0, length).with_download_of(Some(path)))
-}
-
-pub(crate) async fn open_range(
-    session: &Session,
-    path: &RemotePath,
-    version: Option<u64>,
-    from: u64,
-    to: u64,
-) -> Result<FileReader, ClientError> {
-    let (_, content) = session.content(path, version).await?;
-    Ok(FileReader::new(session, content, from, to).with_download_of(Some(path)))
-}
-
-pub(crate) async fn read_range(
-    session: &Session,
-    path: &RemotePath,
-    version: Option<u64>,
-    offset: u64,
-    count: u64,
-) -> Result<Vec<u8>, ClientError> {
-    let (_, content) = session.content(path, version).await?;
-    let mut reader = FileReader::new(session, content, offset, offset.saturating_add(count));
-    let mut bytes = Vec::new();
-    while let Some(piece) = reader.next().await? {
-        bytes.extend_from_slice(&piece);
-    }
-    Ok(bytes)
-}
-
-pub(crate) async fn get_file(
-    session: &Session,
-    path: &RemotePath,
-    local: &Path,
-    options: &GetOptions,
-    progress: &dyn Progress,
-) -> Result<u64, ClientError> {
-    let (found, content) = match session.content(path, options.version).await {
-        Err(refusal @ ClientError::NotAFile { .. }) => {
-            let link = session.stat(path).await?;
-            let target = OsString::from_vec(link.target.ok_or(refusal)?.to_vec());
-            let (dir, name) = LocalDir::of_file(local)?;
-            let overwrite = options.overwrite;
-            let time = link.mtime_ns;
-            blocking(move || dir.symlink(name.as_os_str(), &target, time, overwrite)).await?;
-            progress.done(&path.to_string());
-            return Ok(0);
-        }
-        content => content?,
-    };
-    let (dir, name) = LocalDir::of_file(local)?;
-    progress.found(1, content.length);
-    let dir = Arc::new(dir);
-    let looked_through = Arc::clone(&dir);
-    blocking(move || {
-        looked_through.forget_unfinished();
-        Ok(())
-    })
-    .await?;
-    if !options.overwrite && dir.exists(&name)? {
-        return Err(ClientError::Exists { what: local.display().to_string() });
-    }
-    let length = session.fetch_to(&found, content, &dir, &name, options.overwrite, progress).await;
-    let length = length.map_err(|error| error.about(local))?;
-    progress.done(&path.to_string());
-    count_fetched(session, path).await?;
-    session.save_marks_if_due().await?;
-    Ok(length)
-}
-
 impl Session {
+    /// Reads a file, or an older version of it, front to back.
+    pub async fn open(
+        &self,
+        path: &RemotePath,
+        version: Option<u64>,
+    ) -> Result<FileReader, ClientError> {
+        let (_, mut content) = self.content(path, version).await?;
+        let (length, file) = (content.length, (content.inode, content.head.version));
+        content.sources = self.sources().of_file(file, length, false).await;
+        Ok(FileReader::new(self, content, 0, length).with_download_of(Some(path)))
+    }
+
+    /// Reads the bytes `from..to` of a file, or of an older version of it, as far as there are any.
+    pub async fn open_range(
+        &self,
+        path: &RemotePath,
+        version: Option<u64>,
+        from: u64,
+        to: u64,
+    ) -> Result<FileReader, ClientError> {
+        let (_, content) = self.content(path, version).await?;
+        Ok(FileReader::new(self, content, from, to).with_download_of(Some(path)))
+    }
+
+    /// Reads up to `count` bytes at `offset`; fewer at the end of the file. For ranges that fit into
+    /// memory.
+    pub async fn read_range(
+        &self,
+        path: &RemotePath,
+        version: Option<u64>,
+        offset: u64,
+        count: u64,
+    ) -> Result<Vec<u8>, ClientError> {
+        let (_, content) = self.content(path, version).await?;
+        let mut reader = FileReader::new(self, content, offset, offset.saturating_add(count));
+        let mut bytes = Vec::new();
+        while let Some(piece) = reader.next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes)
+    }
+
+    /// Gets a file. It is written beside `local` and takes the name when it is whole.
+    pub async fn get_file(
+        &self,
+        path: &RemotePath,
+        local: &Path,
+        options: &GetOptions,
+        progress: &dyn Progress,
+    ) -> Result<u64, ClientError> {
+        let (found, content) = match self.content(path, options.version).await {
+            Err(refusal @ ClientError::NotAFile { .. }) => {
+                let link = self.stat(path).await?;
+                let target = OsString::from_vec(link.target.ok_or(refusal)?.to_vec());
+                let (dir, name) = LocalDir::of_file(local)?;
+                let overwrite = options.overwrite;
+                let time = link.mtime_ns;
+                blocking(move || dir.symlink(name.as_os_str(), &target, time, overwrite)).await?;
+                progress.done(&path.to_string());
+                return Ok(0);
+            }
+            content => content?,
+        };
+        let (dir, name) = LocalDir::of_file(local)?;
+        progress.found(1, content.length);
+        let dir = Arc::new(dir);
+        let looked_through = Arc::clone(&dir);
+        blocking(move || {
+            looked_through.forget_unfinished();
+            Ok(())
+        })
+        .await?;
+        if !options.overwrite && dir.exists(&name)? {
+            return Err(ClientError::Exists { what: local.display().to_string() });
+        }
+        let length = self.fetch_to(&found, content, &dir, &name, options.overwrite, progress).await;
+        let length = length.map_err(|error| error.about(local))?;
+        progress.done(&path.to_string());
+        count_fetched(self, path).await?;
+        self.save_marks_if_due().await?;
+        Ok(length)
+    }
+
     /// The current version of a file that is about to be changed.
     pub(crate) async fn content_to_change(
         &self,
@@ -248,6 +256,10 @@ impl Session {
     }
 }
 
+
+
+
+
 /// Names one version of a file under one local name, so that a later attempt finds what an earlier one has left.
 fn mark(content: &Content, name: &Path) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
@@ -265,3 +277,26 @@ fn is_a_file(found: &Found, path: &str) -> Result<(), ClientError> {
         _ => Err(ClientError::NotAFile { what }),
     }
 }
+
+/// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
+/// download must not fail over a counter.
+pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let is_publication =
+        |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
+    let publication = path.prefixes().find(is_publication);
+    let Some(publication) = publication.filter(|_| path.home() != Some(session.name())) else {
+        return Ok(());
+    };
+    let counted = async {
+        let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
+        session.metadata.changes()?.apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new())).await
+    };
+    match Box::pin(counted).await {
+        Ok(Ok(_)) => {}
+        Err(error) if error.is_verification_failure() => return Err(error),
+        Ok(Err(_)) | Err(_) => tracing::debug!("the download was not counted"),
+    }
+    Ok(())
+}
+
+

@@ -18,7 +18,7 @@ use coffer_model::time::LogTime;
 use coffer_proto::SLOTS_PER_QUERY;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::account::now_ns;
+use crate::types::clock::now_ns;
 use crate::chunk::manifest::Manifest;
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
@@ -28,7 +28,8 @@ use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::metadata::inode::{Found, Keys, open_attributes, seal_attributes, seal_version_info};
 use crate::metadata::verify::{Checked, Listing, Vault};
 use crate::namespace::names::check_etag;
-use crate::namespace::resolve::{Place, all_of_a_small_file, attrs_and_head};
+use crate::namespace::resolve::{Place, all_of_a_small_file};
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions, WriteOptions};
@@ -116,153 +117,175 @@ impl Plan<'_> {
     }
 }
 
-pub(crate) async fn overwrite_range(
-    session: &Session,
-    path: &RemotePath,
-    offset: u64,
-    bytes: &[u8],
-    options: &WriteOptions,
-) -> Result<Report, ClientError> {
-    session.edit(path, Edit::Write { offset, bytes }, options).await
-}
-
-pub(crate) async fn append(
-    session: &Session,
-    path: &RemotePath,
-    bytes: &[u8],
-    options: &WriteOptions,
-) -> Result<Report, ClientError> {
-    session.edit(path, Edit::Append { bytes }, options).await
-}
-
-pub(crate) async fn truncate(
-    session: &Session,
-    path: &RemotePath,
-    length: u64,
-    options: &WriteOptions,
-) -> Result<Report, ClientError> {
-    session.edit(path, Edit::Resize { length }, options).await
-}
-
-pub(crate) async fn restore_version(
-    session: &Session,
-    path: &RemotePath,
-    version: u64,
-) -> Result<Report, ClientError> {
-    let stat = session.restore(path, Which::Version(version), path).await?;
-    let transfer = Tally::default().transfer();
-    Ok(Report { version: stat.version, length: stat.length, etag: stat.etag, transfer })
-}
-
-pub(crate) async fn symlink(
-    session: &Session,
-    path: &RemotePath,
-    target: &[u8],
-) -> Result<(), ClientError> {
-    let source = Source::Memory(target.into());
-    let options = PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
-    let put = session.put_source(Kind::Symlink, source, path, &options, false, &Silent).await;
-    put.map(|_| ())
-}
-
-pub(crate) async fn copy(
-    session: &Session,
-    from: &RemotePath,
-    to: &RemotePath,
-    recursive: bool,
-    guards: &Guards,
-    progress: &dyn Progress,
-) -> Result<(), ClientError> {
-    // What moves meanwhile is found where it was.
-    let still = session.snapshot(from).await?;
-    let stat = still.stat(from).await?;
-    if guards.source.is_some() && guards.source != stat.etag {
-        return Err(ClientError::Conflict { what: from.to_string() });
+impl Session {
+    /// Writes bytes at an offset of a file; it grows where they go beyond its end.
+    pub async fn overwrite_range(
+        &self,
+        path: &RemotePath,
+        offset: u64,
+        bytes: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        self.edit(path, Edit::Write { offset, bytes }, options).await
     }
-    let target = guards.target.clone();
-    if stat.kind != Kind::Directory {
-        return session.copy_one(&still, from, to, target, progress).await;
+
+    /// Copies a file or symlink, with `recursive` also a directory and all below it. What is copied is
+    /// read and sealed anew, for every file has keys of its own. Modes and times are kept. `to` is the new name
+    /// itself.
+    pub async fn copy(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        recursive: bool,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        self.copy_if(from, to, recursive, &Guards::none(), progress).await
     }
-    if !recursive {
-        return Err(ClientError::IsADirectory { what: from.to_string() });
+
+    /// Writes bytes at the end of a file, wherever that is when they arrive.
+    pub async fn append(
+        &self,
+        path: &RemotePath,
+        bytes: &[u8],
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        self.edit(path, Edit::Append { bytes }, options).await
     }
-    if from.contains(to) {
-        return Err(ClientError::IntoItself { what: from.to_string() });
+
+    /// Gives a file another length; what is added is zeros.
+    pub async fn truncate(
+        &self,
+        path: &RemotePath,
+        length: u64,
+        options: &WriteOptions,
+    ) -> Result<Report, ClientError> {
+        self.edit(path, Edit::Resize { length }, options).await
     }
-    if target.is_some() {
-        let current = session.locate(to, attrs_and_head()).await?.found;
-        check_etag(target.as_deref(), current.as_ref().filter(|found| found.is_live()), to)?;
+
+    /// Brings an older version back, as a new one with the same content.
+    pub async fn restore_version(
+        &self,
+        path: &RemotePath,
+        version: u64,
+    ) -> Result<Report, ClientError> {
+        let stat = self.restore(path, Which::Version(version), path).await?;
+        let transfer = Tally::default().transfer();
+        Ok(Report { version: stat.version, length: stat.length, etag: stat.etag, transfer })
     }
-    let (start, mut left_out) = (from, None);
-    let mut open = vec![(from.clone(), to.clone(), (stat.mode, stat.mtime_ns))];
-    while let Some((from, to, attributes)) = open.pop() {
-        session.mkdir_as(&to, true, attributes).await?;
-        let directory = match still.directory(&from).await {
-            // It is not shared with the user, who gets all the rest.
-            Err(error @ ClientError::Denied { .. }) if from != *start => {
-                left_out.get_or_insert(error);
-                continue;
-            }
-            directory => directory?,
-        };
-        let mut listing = Listing::of(directory, attrs_and_head(), false, COPY_PAGE);
-        while let Some(page) = listing.next_page_of_any(&still).await? {
-            for found in page {
-                let name = found.name.clone();
-                let join = |path: &RemotePath| {
-                    path.join(name.clone())
-                        .map_err(|why| ClientError::invalid_name(name.as_str(), why))
-                };
-                let (from, to) = (join(&from)?, join(&to)?);
-                match found.kind() {
-                    Kind::Directory => {
-                        let stat = session.describe(&found)?;
-                        open.push((from, to, (stat.mode, stat.mtime_ns)));
-                    }
-                    _ => match session.copy_one(&still, &from, &to, None, progress).await {
-                        Err(error @ ClientError::Denied { .. }) if found.secret.keys().is_err() => {
-                            left_out.get_or_insert(error);
+
+    /// Makes a symbolic link that points at `target`, whatever that is.
+    pub async fn symlink(
+        &self,
+        path: &RemotePath,
+        target: &[u8],
+    ) -> Result<(), ClientError> {
+        let source = Source::Memory(target.into());
+        let options = PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
+        let put = self.put_source(Kind::Symlink, source, path, &options, false, &Silent).await;
+        put.map(|_| ())
+    }
+
+    /// As [`Self::copy`], only if both names are as they were seen.
+    pub async fn copy_if(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        recursive: bool,
+        guards: &Guards,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        // What moves meanwhile is found where it was.
+        let still = self.snapshot(from).await?;
+        let stat = still.stat(from).await?;
+        if guards.source.is_some() && guards.source != stat.etag {
+            return Err(ClientError::Conflict { what: from.to_string() });
+        }
+        let target = guards.target.clone();
+        if stat.kind != Kind::Directory {
+            return self.copy_one(&still, from, to, target, progress).await;
+        }
+        if !recursive {
+            return Err(ClientError::IsADirectory { what: from.to_string() });
+        }
+        if from.contains(to) {
+            return Err(ClientError::IntoItself { what: from.to_string() });
+        }
+        if target.is_some() {
+            let current = self.locate(to, attrs_and_head()).await?.found;
+            check_etag(target.as_deref(), current.as_ref().filter(|found| found.is_live()), to)?;
+        }
+        let (start, mut left_out) = (from, None);
+        let mut open = vec![(from.clone(), to.clone(), (stat.mode, stat.mtime_ns))];
+        while let Some((from, to, attributes)) = open.pop() {
+            self.mkdir_as(&to, true, attributes).await?;
+            let directory = match still.directory(&from).await {
+                // It is not shared with the user, who gets all the rest.
+                Err(error @ ClientError::Denied { .. }) if from != *start => {
+                    left_out.get_or_insert(error);
+                    continue;
+                }
+                directory => directory?,
+            };
+            let mut listing = Listing::of(directory, attrs_and_head(), false, COPY_PAGE);
+            while let Some(page) = listing.next_page_of_any(&still).await? {
+                for found in page {
+                    let name = found.name.clone();
+                    let join = |path: &RemotePath| {
+                        path.join(name.clone())
+                            .map_err(|why| ClientError::invalid_name(name.as_str(), why))
+                    };
+                    let (from, to) = (join(&from)?, join(&to)?);
+                    match found.kind() {
+                        Kind::Directory => {
+                            let stat = self.metadata.describe(&found)?;
+                            open.push((from, to, (stat.mode, stat.mtime_ns)));
                         }
-                        done => done?,
-                    },
+                        _ => match self.copy_one(&still, &from, &to, None, progress).await {
+                            Err(error @ ClientError::Denied { .. }) if found.secret.keys().is_err() => {
+                                left_out.get_or_insert(error);
+                            }
+                            done => done?,
+                        },
+                    }
                 }
             }
         }
+        self.save_marks_if_due().await?;
+        left_out.map_or(Ok(()), Err)
     }
-    session.save_marks_if_due().await?;
-    left_out.map_or(Ok(()), Err)
-}
 
-pub(crate) async fn set_mode(
-    session: &Session,
-    path: &RemotePath,
-    mode: u32,
-) -> Result<(), ClientError> {
-    session.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
-}
-
-pub(crate) async fn set_mtime(
-    session: &Session,
-    path: &RemotePath,
-    mtime_ns: i64,
-) -> Result<(), ClientError> {
-    if !matches!(session.place(path, attrs_and_head()).await?, Place::Name(located)
-        if located.found.as_ref().is_some_and(|found| found.kind() == Kind::File))
-    {
-        return session.set_attributes(path, |attrs| attrs.mtime_ns = mtime_ns).await;
+    /// Sets the permission bits of a file or directory.
+    pub async fn set_mode(
+        &self,
+        path: &RemotePath,
+        mode: u32,
+    ) -> Result<(), ClientError> {
+        self.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
     }
-    let mut attempts = session.attempts(path.to_string());
-    loop {
-        let (found, content) = session.content_to_change(path).await?;
-        let made = Made::same_as(&content);
-        match session.commit(&found, &content, made, write_id(), mtime_ns).await? {
-            Ok(()) => return session.save_marks_if_due().await,
-            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
+
+    /// Sets the time of the last change. Of a file it is part of its version, so it makes a new one
+    /// with the same content.
+    pub async fn set_mtime(
+        &self,
+        path: &RemotePath,
+        mtime_ns: i64,
+    ) -> Result<(), ClientError> {
+        if !matches!(self.place(path, attrs_and_head()).await?, Place::Name(located)
+            if located.found.as_ref().is_some_and(|found| found.kind() == Kind::File))
+        {
+            return self.set_attributes(path, |attrs| attrs.mtime_ns = mtime_ns).await;
+        }
+        let mut attempts = self.attempts(path.to_string());
+        loop {
+            let (found, content) = self.content_to_change(path).await?;
+            let made = Made::same_as(&content);
+            match self.commit(&found, &content, made, write_id(), mtime_ns).await? {
+                Ok(()) => return self.save_marks_if_due().await,
+                Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
+            }
         }
     }
-}
 
-impl Session {
     async fn edit(
         &self,
         path: &RemotePath,
@@ -428,7 +451,7 @@ impl Session {
         };
         let mut pages = Vec::new();
         for (from, to) in ranges(&touched) {
-            pages.extend(self.pages(content, from, to).await?.pages);
+            pages.extend(self.metadata.pages(content, from, to).await?.pages);
         }
         Ok(Manifest::of_version(head.root, head.slots, &pages))
     }
@@ -465,7 +488,7 @@ impl Session {
         };
         let op = Op::Commit { head, attrs: None };
         let op = PlannedOp::within(&current.vault, op, vec![payload]).with_slots(made.changes);
-        Ok(self.changes()?.apply(op).await?.map(|_| ()))
+        Ok(self.metadata.changes()?.apply(op).await?.map(|_| ()))
     }
 
     pub(crate) async fn set_attributes(
@@ -480,7 +503,7 @@ impl Session {
                     return Err(ClientError::Denied { what: "`/` belongs to nobody".to_owned() });
                 }
                 Place::Home(root) => {
-                    let attrs = self.attrs_of(root.inode, &root.vault).await?;
+                    let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
                     let key = Keys::Directory(&root);
                     self.attrs_op(&root.vault, root.inode, key, &attrs, &change)?
                 }
@@ -492,7 +515,7 @@ impl Session {
                     self.attrs_op(&found.vault, found.inode(), key, attrs, &change)?
                 }
             };
-            match self.changes()?.apply(op).await? {
+            match self.metadata.changes()?.apply(op).await? {
                 Ok(_) => return self.save_marks_if_due().await,
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
@@ -524,7 +547,7 @@ impl Session {
         progress: &dyn Progress,
     ) -> Result<(), ClientError> {
         let found = still.locate(from, all_of_a_small_file()).await?.live(from)?;
-        let stat = self.describe(&found)?;
+        let stat = self.metadata.describe(&found)?;
         let content = Content::current(self, &found, &from.to_string())?;
         let mtime_ns = content.mtime_ns;
         let attrs = found.attrs.as_ref().map(|attrs| {
@@ -566,6 +589,14 @@ impl Session {
         self.put_source(found.kind(), source, to, options, false, progress).await.map(|_| ())
     }
 }
+
+
+
+
+
+
+
+
 
 /// Why a change of so much is not one write.
 pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {

@@ -24,7 +24,7 @@ use crate::file::upload::class_bytes;
 use crate::metadata::inode::{FileKeys, Found, open_version_info};
 use crate::metadata::verify::{Checked, Vault};
 use crate::namespace::resolve::SMALL_FILE_SLOTS;
-use crate::peer::published::count_fetched;
+use crate::file::download::count_fetched;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -193,7 +193,7 @@ impl Session {
         if key.is_none() {
             return Err(ClientError::IsADirectory { what: path.to_owned() });
         }
-        let head = self.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
+        let head = self.metadata.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
         let (head, answer) = head
             .filter(|_| version > 0)
             .ok_or_else(|| ClientError::not_found(format!("version {version} of {path}")))?;
@@ -212,7 +212,7 @@ impl Session {
         // Ranges begin at a page, so that a ticket never names more chunks than it may.
         let from = from - from % SMALL_FILE_SLOTS;
         let to = (from + SLOTS_PER_QUERY).min(content.head.slots);
-        let answer = self.pages(content, from, to).await?;
+        let answer = self.metadata.pages(content, from, to).await?;
         Range::read(&content.head, from, to, &answer.pages, answer.ticket)
     }
 
@@ -437,7 +437,7 @@ impl Session {
             return Ok(ticket.clone());
         }
         let asked = Instant::now();
-        let answer = self.pages(content, range.from, range.to).await?;
+        let answer = self.metadata.pages(content, range.from, range.to).await?;
         *held = (answer.ticket.clone(), asked);
         Ok(answer.ticket)
     }

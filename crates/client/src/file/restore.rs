@@ -9,18 +9,21 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
-use crate::history::past::{Moment, as_of, history_since};
-use crate::history::versions::{How, Period, Which};
+use crate::history::past::{Moment, history_since};
+use crate::types::stat::How;
+use crate::history::versions::{Period, Which};
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Checked;
 use crate::namespace::names::{self, check_etag, required};
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::namespace::resolve::{attrs_and_head, nothing};
-use crate::session::{Session, Stat};
+use crate::metadata::inode::{attrs_and_head, nothing};
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::Silent;
+use crate::tree::restore;
 
 /// A file or directory that was restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -43,38 +46,49 @@ struct Item {
     shown: String,
 }
 
-pub(crate) async fn restore(
-    session: &Session,
-    path: &RemotePath,
-    which: Which,
-    to: &RemotePath,
-    if_etag: Option<&str>,
-) -> Result<Restored, ClientError> {
-    let item = Box::pin(session.item(path, which)).await?;
-    let access = Box::pin(session.put_back(&item, to, if_etag)).await?;
-    session.save_marks_if_due().await?;
-    Ok(Restored { stat: session.stat(to).await?, access })
-}
-
-/// Brings back what was removed under a name; where its directory was removed, or is another one now, from there.
-pub(crate) async fn undelete(
-    session: &Session,
-    path: &RemotePath,
-) -> Result<Vec<AccessEffect>, ClientError> {
-    match history_since(session).await {
-        // A cluster of a release that keeps no history, or one that is getting ready for it.
-        Ok(0) | Err(ClientError::OtherRelease) => {
-            names::undelete(session, path).await.map(|()| Vec::new())
-        }
-        // Not in the place of what somebody makes there meanwhile.
-        Ok(_) => restore(session, path, Which::Last, path, Some(""))
-            .await
-            .map(|restored| restored.access),
-        Err(error) => Err(error),
-    }
-}
-
 impl Session {
+    /// As [`Self::restore`], only in the place of what was seen there; an empty name: of nothing.
+    pub async fn restore_if(
+        &self,
+        path: &RemotePath,
+        which: Which,
+        to: &RemotePath,
+        if_etag: Option<&str>,
+    ) -> Result<Restored, ClientError> {
+        let item = Box::pin(self.item(path, which)).await?;
+        let access = Box::pin(self.put_back(&item, to, if_etag)).await?;
+        self.save_marks_if_due().await?;
+        Ok(Restored { stat: self.stat(to).await?, access })
+    }
+
+    /// Brings back what a path has held, there or under another path. What is in its place goes to the trash.
+    pub async fn restore(
+        &self,
+        path: &RemotePath,
+        which: Which,
+        to: &RemotePath,
+    ) -> Result<Stat, ClientError> {
+        self.restore_if(path, which, to, None).await.map(|restored| restored.stat)
+    }
+
+    /// Restores what was removed under a name, also from a directory that was removed or replaced since.
+    pub async fn undelete(
+        &self,
+        path: &RemotePath,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        match history_since(self).await {
+            // A cluster of a release that keeps no history, or one that is getting ready for it.
+            Ok(0) | Err(ClientError::OtherRelease) => {
+                names::undelete(self, path).await.map(|()| Vec::new())
+            }
+            // Not in the place of what somebody makes there meanwhile.
+            Ok(_) => self.restore_if(path, Which::Last, path, Some(""))
+                .await
+                .map(|restored| restored.access),
+            Err(error) => Err(error),
+        }
+    }
+
     async fn item(&self, path: &RemotePath, which: Which) -> Result<Item, ClientError> {
         let shown = match which {
             Which::Version(number) => format!("version {number} of {path}"),
@@ -138,7 +152,7 @@ impl Session {
         path: &RemotePath,
         revision: u64,
     ) -> Result<(Arc<Directory>, Found), ClientError> {
-        let then = as_of(self, Moment::Revision(revision)).await?;
+        let then = self.as_of(Moment::Revision(revision)).await?;
         let located = then.locate(path, attrs_and_head()).await?;
         Ok((Arc::clone(&located.parent), located.live(path)?))
     }
@@ -174,7 +188,7 @@ impl Session {
                         .zip(found.head.as_ref())
                         .filter(|(then, now)| then.leaf.version != now.leaf.version);
                     let Some((then, now)) = differs else { break };
-                    match self.changes()?.apply(restoring(found, then, now)).await? {
+                    match self.metadata.changes()?.apply(restoring(found, then, now)).await? {
                         Ok(_) => break,
                         Err(rejection) => rejection,
                     }
@@ -185,7 +199,7 @@ impl Session {
                     return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
                 }
                 None => {
-                    let source = self.current(&item.parent, &item.found).await?;
+                    let source = self.metadata.current(&item.parent, &item.found).await?;
                     if source.live_in.is_some() {
                         return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
                     }
@@ -250,10 +264,12 @@ impl Session {
         item: &Item,
         version: u64,
     ) -> Result<Checked<HeadLeaf>, ClientError> {
-        let head = self.head_of(item.found.inode(), &item.found.vault, version, 0).await?;
+        let head = self.metadata.head_of(item.found.inode(), &item.found.vault, version, 0).await?;
         head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.shown))
     }
 }
+
+
 
 /// The op that makes an older version of a file its next one. Nothing is encrypted again.
 pub(crate) fn restoring(

@@ -32,7 +32,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use self::goal::Goal;
 use self::named::NamedRequest;
 pub(crate) use self::seal::{Seal, class_bytes};
-use crate::account::now_ns;
+use crate::types::clock::now_ns;
 use crate::chunk::manifest::Manifest;
 use crate::file::lease::{Promise, due};
 use crate::local::cache::ChunkCache;
@@ -45,7 +45,7 @@ use crate::types::progress::{Note, Progress, Report, Silent, Tally};
 
 use crate::chunk::peers::FILE_BYTES_MIN;
 use crate::file::input::{PieceStream, Source};
-use crate::namespace::resolve::attrs_and_head;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 
 /// Slots of one file under way at a time; their bytes are bounded by the session's budget.
@@ -112,91 +112,98 @@ pub(crate) struct Committed {
     pub(crate) etag: Option<String>,
 }
 
-pub(crate) async fn put_file(
-    session: &Session,
-    local: &Path,
-    remote: &RemotePath,
-    options: &PutOptions,
-    progress: &dyn Progress,
-) -> Result<Report, ClientError> {
-    let file = File::open(local).map_err(|error| ClientError::local("open", local, error))?;
-    let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
-    if !found.is_file() {
-        let mut options = options.clone();
-        options.mode = options.mode.or(Some(FILE_MODE));
-        return session.put(Box::new(file), local, remote, &options, progress).await;
-    }
-    let stamp = Stamp { length: found.len(), mtime_ns: mtime_ns(&found) };
-    let xattrs = crate::local::xattrs::read(&file, local);
-    let options = PutOptions {
-        xattrs: options.xattrs.clone().or_else(|| Some(listed(&xattrs))),
-        mode: options.mode.or(Some(found.mode())),
-        mtime_ns: options.mtime_ns.or(Some(stamp.mtime_ns)),
-        ..options.clone()
-    };
-    let source = {
-        let path = local.to_owned();
-        blocking(move || Source::file(file, &path)).await?
-    };
-    if stamp.length < JOURNALED_BYTES_MIN || options.write_id.is_some() {
-        let resumed = options.write_id.is_some();
-        return session.put_source(Kind::File, source, remote, &options, resumed, progress).await;
-    }
-
-    let (journal, path, to) = (session.journal().clone(), local.to_owned(), remote.clone());
-    let mut upload = blocking(move || journal.begin(&path, &to, stamp)).await?;
-    let put = |write: WriteId, resumed: bool, source: Source| {
-        let options = PutOptions { write_id: Some(write), ..options.clone() };
-        async move { session.put_source(Kind::File, source, remote, &options, resumed, progress).await }
-    };
-    let mut done = put(upload.write, upload.resumed, source.clone()).await;
-    if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
-        // What was staged is not a part of this content, whatever its length and time say.
-        upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
-        done = put(upload.write, false, source).await;
-    }
-    if matches!(done, Ok(_) | Err(ClientError::IsADirectory { .. })) {
-        blocking(move || upload.finish()).await?;
-    }
-    done
-}
-
-pub(crate) async fn put(
-    session: &Session,
-    reader: Box<dyn Read + Send>,
-    name: &Path,
-    remote: &RemotePath,
-    options: &PutOptions,
-    progress: &dyn Progress,
-) -> Result<Report, ClientError> {
-    let source = Source::stream(reader, name);
-    session
-        .put_source(Kind::File, source, remote, options, options.write_id.is_some(), progress)
-        .await
-}
-
-pub(crate) async fn put_bytes(
-    session: &Session,
-    bytes: &[u8],
-    remote: &RemotePath,
-    options: &PutOptions,
-) -> Result<Report, ClientError> {
-    let source = Source::Memory(bytes.into());
-    session
-        .put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
-        .await
-}
-
-pub(crate) async fn put_pieces(
-    session: &Session,
-    pieces: PieceStream,
-    remote: &RemotePath,
-    options: &PutOptions,
-) -> Result<Report, ClientError> {
-    session.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &Silent).await
-}
-
 impl Session {
+    /// Puts a local file, and takes up an earlier attempt that was interrupted. Its content is read
+    /// once; a file that is written to meanwhile is put as it was read.
+    pub async fn put_file(
+        &self,
+        local: &Path,
+        remote: &RemotePath,
+        options: &PutOptions,
+        progress: &dyn Progress,
+    ) -> Result<Report, ClientError> {
+        let file = File::open(local).map_err(|error| ClientError::local("open", local, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+        if !found.is_file() {
+            let mut options = options.clone();
+            options.mode = options.mode.or(Some(FILE_MODE));
+            return self.put(Box::new(file), local, remote, &options, progress).await;
+        }
+        let stamp = Stamp { length: found.len(), mtime_ns: mtime_ns(&found) };
+        let xattrs = crate::local::xattrs::read(&file, local);
+        let options = PutOptions {
+            xattrs: options.xattrs.clone().or_else(|| Some(listed(&xattrs))),
+            mode: options.mode.or(Some(found.mode())),
+            mtime_ns: options.mtime_ns.or(Some(stamp.mtime_ns)),
+            ..options.clone()
+        };
+        let source = {
+            let path = local.to_owned();
+            blocking(move || Source::file(file, &path)).await?
+        };
+        if stamp.length < JOURNALED_BYTES_MIN || options.write_id.is_some() {
+            let resumed = options.write_id.is_some();
+            return self.put_source(Kind::File, source, remote, &options, resumed, progress).await;
+        }
+
+        let (journal, path, to) = (self.journal().clone(), local.to_owned(), remote.clone());
+        let mut upload = blocking(move || journal.begin(&path, &to, stamp)).await?;
+        let put = |write: WriteId, resumed: bool, source: Source| {
+            let options = PutOptions { write_id: Some(write), ..options.clone() };
+            async move { self.put_source(Kind::File, source, remote, &options, resumed, progress).await }
+        };
+        let mut done = upload.write.put(upload.resumed, source.clone()).await;
+        if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
+            // What was staged is not a part of this content, whatever its length and time say.
+            upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
+            done = upload.write.put(false, source).await;
+        }
+        if matches!(done, Ok(_) | Err(ClientError::IsADirectory { .. })) {
+            blocking(move || upload.finish()).await?;
+        }
+        done
+    }
+
+    /// Puts what a reader gives. `name` is what it is called in messages.
+    pub async fn put(
+        &self,
+        reader: Box<dyn Read + Send>,
+        name: &Path,
+        remote: &RemotePath,
+        options: &PutOptions,
+        progress: &dyn Progress,
+    ) -> Result<Report, ClientError> {
+        let source = Source::stream(reader, name);
+        self
+            .put_source(Kind::File, source, remote, options, options.write_id.is_some(), progress)
+            .await
+    }
+
+    /// Puts bytes that are there already. With a write id the same put is made once: again, it is
+    /// answered with the version it made, as long as that is the current one.
+    pub async fn put_bytes(
+        &self,
+        bytes: &[u8],
+        remote: &RemotePath,
+        options: &PutOptions,
+    ) -> Result<Report, ClientError> {
+        let source = Source::Memory(bytes.into());
+        self
+            .put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
+            .await
+    }
+
+    /// Puts pieces as they come. The file is there once the stream has ended well; if it fails, nothing
+    /// has happened.
+    pub async fn put_pieces(
+        &self,
+        pieces: PieceStream,
+        remote: &RemotePath,
+        options: &PutOptions,
+    ) -> Result<Report, ClientError> {
+        self.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &Silent).await
+    }
+
     /// Puts content as a file or symlink.
     pub(crate) async fn put_source(
         &self,
@@ -302,7 +309,7 @@ impl Session {
             self.renew_if_due(&mut current.promise, &current.changes, current.found).await?;
             let op = goal.op(self.connection().cluster, &target, &content, &current)?;
             let (slot_bytes, etag) = (op.slot_bytes(), op.etag(&self.connection().cluster));
-            let outcome = self.changes()?.apply(op.named(request.id())).await?;
+            let outcome = self.metadata.changes()?.apply(op.named(request.id())).await?;
             content.tally.slot_changes(slot_bytes);
             match outcome {
                 Ok(_) => {
@@ -357,7 +364,7 @@ impl Session {
                 Err(rejection) => return Err(ClientError::rejected(rejection, target.path)),
             }
             attempts.next_attempt().await.map_err(|lost| unsure.take().unwrap_or(lost))?;
-            target.found = self.look_up(&target.parent, target.name).await?;
+            target.found = self.metadata.look_up(&target.parent, target.name).await?;
         }
     }
 
@@ -581,7 +588,7 @@ impl Session {
             return Ok(staging);
         }
         let key = StagedKey { inode: seal.inode, write: seal.write };
-        if let Some(staged) = self.staged(key, &seal.vault).await? {
+        if let Some(staged) = self.metadata.staged(key, &seal.vault).await? {
             let fits =
                 staged.leaf.class == seal.class && staged.leaf.directory == target.parent.inode;
             if !fits || !staged.leaf.slots.is_multiple_of(PART_SLOTS) {
@@ -637,7 +644,7 @@ impl Session {
         loop {
             let op = Op::Stage { staged: staged.clone(), base, receipts_until: promise.until() };
             let planned = PlannedOp::within(&vault, op, Vec::new());
-            match self.changes()?.apply(planned.with_slots(changes.clone())).await? {
+            match self.metadata.changes()?.apply(planned.with_slots(changes.clone())).await? {
                 Ok(_) => break,
                 Err(Rejection::ReceiptsExpired)
                     if !is_renewed && self.renew(&mut promise, &changes, staging.found).await? =>
@@ -701,13 +708,17 @@ impl Session {
         };
         let ops = vec![create, PlannedOp::within(&parent.vault, rename, vec![sealed_name])];
         let etag = ops[0].etag(&cluster);
-        for outcome in self.changes()?.apply_together(ops).await? {
+        for outcome in self.metadata.changes()?.apply_together(ops).await? {
             outcome.map_err(|rejection| ClientError::rejected(rejection, target.path))?;
         }
         let version = target.found.as_ref().map_or(0, Found::versions_so_far) + 1;
         Ok(Committed { version, length: uploaded.length, etag })
     }
 }
+
+
+
+
 
 /// The path that is shown, as one that can be followed.
 pub(crate) fn remote_path(shown: &str) -> Result<RemotePath, ClientError> {
@@ -825,9 +836,6 @@ fn attributes_of(listed: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ClientError> {
     Ok(xattrs)
 }
 
-pub(crate) fn plain_attrs(mode: u32, mtime_ns: i64) -> Attrs {
-    Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: Xattrs::default() }
-}
 
 /// The time of a local file's last change, as files have it.
 pub(crate) fn mtime_ns(found: &std::fs::Metadata) -> i64 {

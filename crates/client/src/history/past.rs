@@ -15,50 +15,53 @@ pub enum Moment {
     Revision(u64),
 }
 
-pub(crate) async fn as_of(session: &Session, moment: Moment) -> Result<Session, ClientError> {
-    let time = match moment {
-        Moment::Time(time) => time.unix_ms(),
-        Moment::Revision(_) => u64::MAX,
-    };
-    let found = session.revisions_at(time).await?;
-    let now = found.now;
-    let at = match moment {
-        Moment::Time(_) => found.then,
-        Moment::Revision(u64::MAX) => now,
-        Moment::Revision(revision) if revision > now => {
-            let what = format!("revision {revision} is still to come: the cluster is at {now}");
+impl Session {
+    /// The same session as it would have been at another moment: whatever it reads was there then. Nothing can be
+    /// changed through it.
+    pub async fn as_of(&self, moment: Moment) -> Result<Session, ClientError> {
+        let time = match moment {
+            Moment::Time(time) => time.unix_ms(),
+            Moment::Revision(_) => u64::MAX,
+        };
+        let found = self.metadata.revisions_at(time).await?;
+        let now = found.now;
+        let at = match moment {
+            Moment::Time(_) => found.then,
+            Moment::Revision(u64::MAX) => now,
+            Moment::Revision(revision) if revision > now => {
+                let what = format!("revision {revision} is still to come: the cluster is at {now}");
+                return Err(ClientError::Invalid { what });
+            }
+            Moment::Revision(revision) => revision,
+        };
+        if found.first == 0 {
+            let what = "reading the past, before all members of the cluster are of this release and ready for it,";
+            return Err(ClientError::Unsupported { what: what.to_owned() });
+        }
+        if at < found.first {
+            let what =
+                "nothing is kept of that time: the history of this cluster begins later".to_owned();
             return Err(ClientError::Invalid { what });
         }
-        Moment::Revision(revision) => revision,
-    };
-    if found.first == 0 {
-        let what = "reading the past, before all members of the cluster are of this release and ready for it,";
-        return Err(ClientError::Unsupported { what: what.to_owned() });
+        Ok(self.at_revision(at))
     }
-    if at < found.first {
-        let what =
-            "nothing is kept of that time: the history of this cluster begins later".to_owned();
-        return Err(ClientError::Invalid { what });
-    }
-    Ok(session.at_revision(at))
-}
 
-/// The first revision that can be read as a whole; 0 where the cluster keeps no history yet.
-pub(crate) async fn history_since(session: &Session) -> Result<u64, ClientError> {
-    Ok(session.revisions_at(u64::MAX).await?.first)
-}
-
-impl Session {
     /// The same session, to which the present stands still: what is moved or removed while it goes through a tree is
     /// found where it was. Where the cluster keeps no history yet, or the path is there for the user only because everybody may
     /// read it, which shows the present only, it is the session itself.
     pub(crate) async fn snapshot(&self, path: &RemotePath) -> Result<Self, ClientError> {
-        if self.at() > 0 || self.is_public(path).await? {
+        if self.metadata.at() > 0 || self.metadata.is_public(path).await? {
             return Ok(self.clone());
         }
-        match as_of(self, Moment::Revision(u64::MAX)).await {
+        match self.as_of(Moment::Revision(u64::MAX)).await {
             Err(ClientError::Unsupported { .. } | ClientError::OtherRelease) => Ok(self.clone()),
             still => still,
         }
     }
 }
+
+/// The first revision that can be read as a whole; 0 where the cluster keeps no history yet.
+pub(crate) async fn history_since(session: &Session) -> Result<u64, ClientError> {
+    Ok(session.metadata.revisions_at(u64::MAX).await?.first)
+}
+

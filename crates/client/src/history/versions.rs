@@ -14,14 +14,16 @@ use coffer_model::time::LogTime;
 use crate::metadata::inode::{Directory, Found, open_version_info};
 use crate::metadata::verify::{Held, Vault};
 use crate::namespace::names::Page;
-use crate::namespace::resolve::{Located, Place};
-use crate::session::{Session, VersionInfo};
+use crate::metadata::inode::Located;
+use crate::namespace::resolve::Place;
+use crate::session::Session;
+use crate::types::stat::VersionInfo;
 use crate::types::error::ClientError;
+use crate::types::stat::Gone;
+use crate::types::stat::How;
+use crate::metadata::verify::history::PERIODS_MAX;
+use crate::metadata::verify::history::VERSIONS_PAGE;
 
-/// The most times that are looked at for one path; what is older is found by its moment.
-pub(crate) const PERIODS_MAX: usize = 10_000;
-/// Versions asked for at a time.
-const VERSIONS_PAGE: u32 = 500;
 /// What the token of a page begins with; one of another listing is no token.
 const VERSIONS_TOKEN: u8 = 3;
 
@@ -36,29 +38,7 @@ pub enum Which {
     Revision(u64),
 }
 
-/// How something left a path.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
-    /// It was removed.
-    Removed,
-    /// It was moved, and has its story there.
-    Moved,
-    /// Something else got its name.
-    Replaced,
-    /// A directory above it was removed, moved or replaced.
-    WithDirectory,
-}
 
-/// The end of the time for which a path held something.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Gone {
-    /// How it left.
-    pub how: How,
-    /// Log time, as the server says.
-    pub at: LogTime,
-    /// Who did it.
-    pub by: PrincipalId,
-}
 
 /// A time for which a path led to one file or directory.
 #[derive(Clone)]
@@ -172,7 +152,7 @@ impl Session {
                 scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != How::Moved);
             let tag = above.directory.secret.name_tag(name);
             let held = match self
-                .held(&above.directory, tag, if with_trash { 0 } else { above.from })
+                .metadata.held(&above.directory, tag, if with_trash { 0 } else { above.from })
                 .await
             {
                 // It was purged, or moved out of the user's reach.
@@ -224,7 +204,7 @@ impl Session {
             .ok_or_else(|| ClientError::Denied { what: found.name.to_string() })?;
         let inode = found.inode();
         let (heads, next) =
-            self.heads(inode, &found.vault, period.to, (page_size, page_token)).await?;
+            self.metadata.heads(inode, &found.vault, period.to, (page_size, page_token)).await?;
         let mut versions = Vec::with_capacity(heads.len());
         for (head, committed) in heads {
             let number = head.leaf.version;
@@ -251,6 +231,152 @@ impl Session {
         }
         Ok((versions, next))
     }
+
+    /// All that a path has held, newest first: versions of files, and directories.
+    pub async fn versions(
+        &self,
+        path: &RemotePath,
+    ) -> Result<Vec<VersionInfo>, ClientError> {
+        let mut page = self.versions_page(path, VERSIONS_PAGE, None).await?;
+        let mut versions = page.items;
+        while let Some(token) = page.next {
+            page = self.versions_page(path, VERSIONS_PAGE, Some(&token)).await?;
+            versions.extend(page.items);
+        }
+        Ok(versions)
+    }
+
+    /// One page of what a path has held, newest first.
+    pub async fn versions_page(
+        &self,
+        path: &RemotePath,
+        page_size: u32,
+        token: Option<&str>,
+    ) -> Result<Page<VersionInfo>, ClientError> {
+        let periods = self.periods(path).await?;
+        let is_file = |period: &Period| period.found.kind() != Kind::Directory;
+        if !periods.iter().any(is_file) && periods.len() == 1 && periods[0].to.is_none() {
+            return Err(ClientError::IsADirectory { what: path.to_string() });
+        }
+        let wanted = usize::try_from(page_size.max(1)).unwrap_or(usize::MAX);
+        let token = match token {
+            Some(token) => Some(VersionsToken::decode(token).ok_or(ClientError::WrongPageToken)?),
+            None => None,
+        };
+        let is_next = |period: &Period| {
+            token
+                .as_ref()
+                .is_none_or(|token| (period.from, period.found.inode()) == (token.from, token.inode))
+        };
+        let start = periods.iter().position(is_next).ok_or(ClientError::WrongPageToken)?;
+        let mut seen: BTreeSet<InodeId> =
+            periods[..start].iter().map(|period| period.found.inode()).collect();
+        let (mut page_token, mut is_under_way) =
+            token.map_or_else(Default::default, |token| (token.page_token, token.is_under_way));
+        let mut items = Vec::new();
+        for period in &periods[start..] {
+            // What came back to the path is listed once, with the newest time.
+            if !seen.insert(period.found.inode()) && !is_under_way {
+                continue;
+            }
+            loop {
+                if items.len() >= wanted {
+                    let (from, inode) = (period.from, period.found.inode());
+                    let token = VersionsToken { from, inode, page_token, is_under_way };
+                    return Ok(Page { items, next: Some(token.encode()) });
+                }
+                let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
+                let asked = self.versions_of(period, left, std::mem::take(&mut page_token)).await;
+                let (versions, next) = match asked {
+                    // It was purged while we were on the way.
+                    Err(ClientError::NotFound { .. }) => break,
+                    // It has left the path, and the user's reach.
+                    Err(ClientError::Denied { .. }) if period.to.is_some() => break,
+                    asked => asked?,
+                };
+                for mut version in versions {
+                    if !is_under_way {
+                        version.gone = period.gone;
+                        is_under_way = true;
+                    }
+                    items.push(version);
+                }
+                page_token = next;
+                if page_token.is_empty() {
+                    break;
+                }
+            }
+            (page_token, is_under_way) = (String::new(), false);
+        }
+        Ok(Page { items, next: None })
+    }
+
+    /// A version that a path has had: the file as it was there, and its own number of the version.
+    pub(crate) async fn version_at(
+        &self,
+        path: &RemotePath,
+        number: u64,
+    ) -> Result<(Period, u64), ClientError> {
+        let missing = || ClientError::not_found(format!("version {number} of {path}"));
+        let periods = match self.periods(path).await {
+            Err(ClientError::NotFound { .. }) => return Err(missing()),
+            periods => periods?,
+        };
+        // The newest time whose numbers begin before this one.
+        let of_number =
+            |period: &Period| period.is_numbered && number > period.found.versions_before;
+        let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
+        let own = number - period.found.versions_before;
+        // Later versions belong to where the file went, and have its keys.
+        if self.last_version(&period).await?.is_some_and(|last| own > last) {
+            return Err(missing());
+        }
+        Ok((period, own))
+    }
+
+    /// What a path has held that was written at this revision or before, though the path may have led there only later, or
+    /// from before history was kept: of names from then only the end is known. Gives the version by its own number; none
+    /// for a directory.
+    pub(crate) async fn version_written_at(
+        &self,
+        path: &RemotePath,
+        revision: u64,
+    ) -> Result<(Period, Option<u64>), ClientError> {
+        for period in self.periods(path).await? {
+            if period.to.is_some_and(|to| to < revision) {
+                continue;
+            }
+            if period.found.kind() == Kind::Directory {
+                if period.from < revision || period.to == Some(period.from) {
+                    return Ok((period, None));
+                }
+                continue;
+            }
+            if let Some(number) =
+                self.metadata.newest_version(period.found.inode(), &period.found.vault, revision).await?
+            {
+                return Ok((period, Some(number)));
+            }
+        }
+        Err(ClientError::not_found(format!("what {path} held at revision {revision}")))
+    }
+
+    /// The version that a file had when it left a path, by its own number; none for a directory.
+    pub(crate) async fn last_version(&self, period: &Period) -> Result<Option<u64>, ClientError> {
+        match period.to {
+            Some(to) if period.found.file_keys().is_some() => {
+                self.metadata.newest_version(period.found.inode(), &period.found.vault, to).await
+            }
+            _ => Ok(None),
+        }
+    }
+
+
+    /// All that a path has led to, the latest first.
+    pub async fn inodes_of(&self, path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
+        let periods = self.periods(path).await?;
+        Ok(periods.into_iter().map(|period| period.found.inode()).collect())
+    }
 }
 
 /// A directory that a path has led to counts as one version.
@@ -270,18 +396,6 @@ fn directory_version(period: &Period) -> VersionInfo {
     }
 }
 
-pub(crate) async fn versions(
-    session: &Session,
-    path: &RemotePath,
-) -> Result<Vec<VersionInfo>, ClientError> {
-    let mut page = session.versions_page(path, VERSIONS_PAGE, None).await?;
-    let mut versions = page.items;
-    while let Some(token) = page.next {
-        page = session.versions_page(path, VERSIONS_PAGE, Some(&token)).await?;
-        versions.extend(page.items);
-    }
-    Ok(versions)
-}
 
 /// Where a list of what a path has held goes on.
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -305,160 +419,6 @@ impl VersionsToken {
     }
 }
 
-pub(crate) async fn versions_page(
-    session: &Session,
-    path: &RemotePath,
-    page_size: u32,
-    token: Option<&str>,
-) -> Result<Page<VersionInfo>, ClientError> {
-    let periods = session.periods(path).await?;
-    let is_file = |period: &Period| period.found.kind() != Kind::Directory;
-    if !periods.iter().any(is_file) && periods.len() == 1 && periods[0].to.is_none() {
-        return Err(ClientError::IsADirectory { what: path.to_string() });
-    }
-    let wanted = usize::try_from(page_size.max(1)).unwrap_or(usize::MAX);
-    let token = match token {
-        Some(token) => Some(VersionsToken::decode(token).ok_or(ClientError::WrongPageToken)?),
-        None => None,
-    };
-    let is_next = |period: &Period| {
-        token
-            .as_ref()
-            .is_none_or(|token| (period.from, period.found.inode()) == (token.from, token.inode))
-    };
-    let start = periods.iter().position(is_next).ok_or(ClientError::WrongPageToken)?;
-    let mut seen: BTreeSet<InodeId> =
-        periods[..start].iter().map(|period| period.found.inode()).collect();
-    let (mut page_token, mut is_under_way) =
-        token.map_or_else(Default::default, |token| (token.page_token, token.is_under_way));
-    let mut items = Vec::new();
-    for period in &periods[start..] {
-        // What came back to the path is listed once, with the newest time.
-        if !seen.insert(period.found.inode()) && !is_under_way {
-            continue;
-        }
-        loop {
-            if items.len() >= wanted {
-                let (from, inode) = (period.from, period.found.inode());
-                let token = VersionsToken { from, inode, page_token, is_under_way };
-                return Ok(Page { items, next: Some(token.encode()) });
-            }
-            let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
-            let asked = session.versions_of(period, left, std::mem::take(&mut page_token)).await;
-            let (versions, next) = match asked {
-                // It was purged while we were on the way.
-                Err(ClientError::NotFound { .. }) => break,
-                // It has left the path, and the user's reach.
-                Err(ClientError::Denied { .. }) if period.to.is_some() => break,
-                asked => asked?,
-            };
-            for mut version in versions {
-                if !is_under_way {
-                    version.gone = period.gone;
-                    is_under_way = true;
-                }
-                items.push(version);
-            }
-            page_token = next;
-            if page_token.is_empty() {
-                break;
-            }
-        }
-        (page_token, is_under_way) = (String::new(), false);
-    }
-    Ok(Page { items, next: None })
-}
 
-impl Session {
-    /// A version that a path has had: the file as it was there, and its own number of the version.
-    pub(crate) async fn version_at(
-        &self,
-        path: &RemotePath,
-        number: u64,
-    ) -> Result<(Period, u64), ClientError> {
-        let missing = || ClientError::not_found(format!("version {number} of {path}"));
-        let periods = match self.periods(path).await {
-            Err(ClientError::NotFound { .. }) => return Err(missing()),
-            periods => periods?,
-        };
-        // The newest time whose numbers begin before this one.
-        let of_number =
-            |period: &Period| period.is_numbered && number > period.found.versions_before;
-        let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
-        let own = number - period.found.versions_before;
-        // Later versions belong to where the file went, and have its keys.
-        if self.last_version(&period).await?.is_some_and(|last| own > last) {
-            return Err(missing());
-        }
-        Ok((period, own))
-    }
-}
 
-impl Session {
-    /// What a path has held that was written at this revision or before, though the path may have led there only later, or
-    /// from before history was kept: of names from then only the end is known. Gives the version by its own number; none
-    /// for a directory.
-    pub(crate) async fn version_written_at(
-        &self,
-        path: &RemotePath,
-        revision: u64,
-    ) -> Result<(Period, Option<u64>), ClientError> {
-        for period in self.periods(path).await? {
-            if period.to.is_some_and(|to| to < revision) {
-                continue;
-            }
-            if period.found.kind() == Kind::Directory {
-                if period.from < revision || period.to == Some(period.from) {
-                    return Ok((period, None));
-                }
-                continue;
-            }
-            if let Some(number) =
-                self.newest_version(period.found.inode(), &period.found.vault, revision).await?
-            {
-                return Ok((period, Some(number)));
-            }
-        }
-        Err(ClientError::not_found(format!("what {path} held at revision {revision}")))
-    }
 
-    /// The version that a file had when it left a path, by its own number; none for a directory.
-    pub(crate) async fn last_version(&self, period: &Period) -> Result<Option<u64>, ClientError> {
-        match period.to {
-            Some(to) if period.found.file_keys().is_some() => {
-                self.newest_version(period.found.inode(), &period.found.vault, to).await
-            }
-            _ => Ok(None),
-        }
-    }
-
-    /// The newest version of a file that existed at a revision, by its own number.
-    pub(crate) async fn newest_version(
-        &self,
-        inode: InodeId,
-        vault: &Vault,
-        revision: u64,
-    ) -> Result<Option<u64>, ClientError> {
-        let mut token = String::new();
-        loop {
-            let (heads, next) =
-                self.heads(inode, vault, Some(revision), (VERSIONS_PAGE, token)).await?;
-            if !heads.is_empty() || next.is_empty() {
-                return Ok(heads.first().map(|(head, _)| head.leaf.version));
-            }
-            token = next;
-        }
-    }
-}
-
-/// What a leaf of a name is called.
-pub(crate) fn tombstone(
-    cluster: &coffer_model::id::ClusterId,
-    found: &Found,
-) -> (EntryLeaf, LeafHash) {
-    let leaf = EntryLeaf { state: EntryState::Deleted, ..found.entry.clone() };
-    let object = coffer_model::object::Object::Entry(found.key);
-    let sealed = coffer_model::object::Leaf::Entry(leaf.clone());
-    let hash = LeafHash::of(cluster, &object, Some(found.hash), &sealed);
-    (leaf, hash)
-}

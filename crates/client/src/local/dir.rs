@@ -25,8 +25,9 @@ use rustix::io::Errno;
 use rustix::process::{Resource, geteuid, getrlimit};
 
 use crate::local::trash::TRASH;
-use crate::session::Stat;
+use crate::types::stat::Stat;
 use crate::types::error::ClientError;
+use crate::types::filter::is_spare;
 
 /// Permission bits that are taken over. Not setuid and setgid: who gets a file must not lend its
 /// rights to whoever runs it.
@@ -479,19 +480,11 @@ pub(crate) fn files_in_flight(wanted: usize) -> usize {
     allowed.map_or(wanted, |allowed| wanted.min(allowed).max(1))
 }
 
-const SPARE_PREFIX: &str = ".coffer-";
-const SPARE_SUFFIX: &str = ".part";
 
 fn spare_name() -> String {
     format!("{SPARE_PREFIX}{}{SPARE_SUFFIX}", hex::encode(random_bytes::<8>()))
 }
 
-/// Whether a name is one of those that unfinished files have here.
-pub(crate) fn is_spare(name: &OsStr) -> bool {
-    name.to_str()
-        .and_then(|name| name.strip_prefix(SPARE_PREFIX)?.strip_suffix(SPARE_SUFFIX))
-        .is_some_and(|middle| middle.len() == 16 && middle.bytes().all(|c| c.is_ascii_hexdigit()))
-}
 
 fn kind_of(file_type: FileType) -> Kind {
     match file_type {

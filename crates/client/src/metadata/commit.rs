@@ -24,7 +24,7 @@ use coffer_proto::v1 as pb;
 use crate::metadata::connection::Connection;
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::util::batch::{Batcher, Limits, Pending, Weight};
-use crate::util::clock::{self, LogClock};
+use crate::types::clock::{self, LogClock};
 
 use crate::metadata::verify::Vault;
 use crate::transport::{Credentials, Transport};

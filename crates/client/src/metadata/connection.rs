@@ -15,7 +15,7 @@ use crate::metadata::known_keys::People;
 use crate::metadata::verify::{Vault, Verifier};
 use crate::transport::{Credentials, Transport, pinning};
 use crate::types::error::ClientError;
-use crate::util::clock::LogClock;
+use crate::types::clock::LogClock;
 
 /// A session's connection to its cluster.
 pub(crate) struct Connection {

@@ -23,10 +23,16 @@ use coffer_model::object::{
     AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind, LeafHash, VAULT_ROOT_WRAP,
     key_in_wrap,
 };
+use coffer_crypto::content::Mode;
+use coffer_crypto::content::Xattrs;
+use coffer_model::name::RemotePath;
+use coffer_proto::v1 as pb;
 
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{Checked, Vault};
 use crate::types::error::ClientError;
+use crate::types::stat::Stat;
+use crate::metadata::Metadata;
 
 /// The generation of the key that something new has.
 pub(crate) const FIRST_KEY: u32 = 1;
@@ -452,3 +458,101 @@ pub(crate) fn seal_version_info(
     let context = VersionContext { cluster: *cluster, inode, write };
     Ok(seal_version(key, &context, &info.encode(padding)?))
 }
+
+/// Permission bits of a new home.
+pub(crate) const HOME_MODE: u32 = 0o755;
+
+
+
+pub(crate) fn plain_attrs(mode: u32, mtime_ns: i64) -> Attrs {
+    Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: Xattrs::default() }
+}
+
+
+
+/// What a leaf of a name is called.
+pub(crate) fn tombstone(
+    cluster: &coffer_model::id::ClusterId,
+    found: &Found,
+) -> (EntryLeaf, LeafHash) {
+    let leaf = EntryLeaf { state: EntryState::Deleted, ..found.entry.clone() };
+    let object = coffer_model::object::Object::Entry(found.key);
+    let sealed = coffer_model::object::Leaf::Entry(leaf.clone());
+    let hash = LeafHash::of(cluster, &object, Some(found.hash), &sealed);
+    (leaf, hash)
+}
+
+
+
+/// A name in a directory that exists.
+pub(crate) struct Located {
+    pub(crate) parent: Arc<Directory>,
+    pub(crate) name: FileName,
+    /// What stands under the name: live, a tombstone, or nothing.
+    pub(crate) found: Option<Found>,
+}
+
+impl Located {
+    /// The live entry under the name.
+    pub(crate) fn current(&self) -> Option<&Found> {
+        self.found.as_ref().filter(|found| found.is_live())
+    }
+
+    /// What stands under the name, if it is live.
+    pub(crate) fn live(self, path: &RemotePath) -> Result<Found, ClientError> {
+        self.found.filter(Found::is_live).ok_or_else(|| ClientError::not_found(path))
+    }
+}
+
+
+
+/// Mode, times, and the current version without slots.
+pub(crate) fn attrs_and_head() -> pb::Want {
+    pb::Want { attrs: true, head: true, ..pb::Want::default() }
+}
+
+/// What is wanted beyond the name.
+pub(crate) fn nothing() -> pb::Want {
+    pb::Want::default()
+}
+
+/// The path of a name in a directory.
+pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
+    directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
+}
+
+
+
+impl Metadata {
+    /// What is known about a verified name.
+    pub(crate) fn describe(&self, found: &Found) -> Result<Stat, ClientError> {
+        let (cluster, inode) = (&self.connection().cluster, found.inode());
+        let mut stat = Stat {
+            inode: Some(inode),
+            kind: found.kind(),
+            mode: 0,
+            mtime_ns: 0,
+            length: 0,
+            version: 0,
+            class: None,
+            target: None,
+            etag: Some(found.etag()),
+        };
+        if let Some(attrs) = &found.attrs {
+            let attrs = open_attributes(cluster, inode, found.secret.keys()?, attrs)?;
+            (stat.mode, stat.mtime_ns) = (attrs.mode.bits(), attrs.mtime_ns);
+        }
+        if let (Secret::File(key), Some(head)) = (&found.secret, &found.head) {
+            let info = open_version_info(cluster, inode, key, head)?;
+            (stat.length, stat.version) = (info.length, found.version());
+            if found.kind() == Kind::Symlink {
+                stat.target = info.inline.map(|target| target.to_vec());
+            } else {
+                stat.mtime_ns = info.mtime_ns;
+                stat.class = Some(head.leaf.class);
+            }
+        }
+        Ok(stat)
+    }
+}
+

@@ -19,7 +19,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 use crate::local::state_dir::{make_parent, read_if_there};
 use crate::metadata::verify::Principal;
-use crate::session::Session;
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
@@ -122,31 +122,9 @@ impl People {
     }
 }
 
-/// The public key that the user knows somebody by.
-pub(crate) async fn fingerprint(
-    session: &Session,
-    name: &UserName,
-) -> Result<PublicKey, ClientError> {
-    // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
-    match session.meet(name).await {
-        Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
-            let known = session.people().identity(name);
-            known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
-        }
-        met => met.map(|met| met.identity),
-    }
-}
+impl Metadata {
 
-/// From now on a name stands for whom the cluster says it does.
-pub(crate) async fn accept(session: &Session, name: &UserName) -> Result<PublicKey, ClientError> {
-    if name == session.name() {
-        return Err(ClientError::Invalid { what: "your own key is not in question".to_owned() });
-    }
-    session.people().forget(name);
-    session.meet(name).await.map(|met| met.identity)
-}
 
-impl Session {
     /// The user or group with a name, whose identity is the one that was met first.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let found = self.connection().principal_named(name).await?;
@@ -186,3 +164,5 @@ impl Session {
         self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
     }
 }
+
+

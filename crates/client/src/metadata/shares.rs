@@ -15,8 +15,8 @@ use tokio::sync::Mutex;
 
 use crate::metadata::inode::{Directory, Found, Secret};
 use crate::metadata::verify::{ShareList, SharedRoot};
-use crate::namespace::resolve::Located;
-use crate::session::Session;
+use crate::metadata::inode::Located;
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// How long a list is cached. Servers reject a revoked user regardless.
@@ -66,7 +66,7 @@ impl SharedRoot {
     }
 }
 
-impl Session {
+impl Metadata {
     /// Everything that others have shared with the user, directly or through a group.
     pub(crate) async fn own_shares(&self) -> Result<ShareList, ClientError> {
         self.shares().cached(&self.shares().own, Box::pin(self.fetch_own_shares())).await
@@ -221,6 +221,12 @@ impl Session {
         };
         Ok(Located { parent, name: name.clone(), found: Some(found) })
     }
+
+    /// The path of the user's own home.
+    pub(crate) fn home_path(&self) -> Result<RemotePath, ClientError> {
+        let path = format!("/{}", self.name());
+        path.parse().map_err(|why| ClientError::invalid_name(path, why))
+    }
 }
 
 /// Each share once, with the highest of the roles that lead to it, ordered by path.
@@ -235,3 +241,8 @@ pub(crate) fn highest_roles(roots: Vec<SharedRoot>) -> Vec<SharedRoot> {
     roots.sort_by_cached_key(|root| root.path.to_string());
     roots
 }
+
+/// The name of the directory.
+pub(crate) const PUBLIC: &str = "public";
+
+

@@ -9,8 +9,10 @@ use coffer_model::object::Kind;
 
 use crate::metadata::inode::{Directory, Found, open_attributes};
 use crate::metadata::verify::Listing;
-use crate::namespace::resolve::{Place, attrs_and_head};
-use crate::session::{Session, Stat};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::attrs_and_head;
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 
 /// Entries requested per page.
@@ -59,7 +61,7 @@ impl Entry {
         };
         Ok(Self {
             path,
-            stat: session.describe(found)?,
+            stat: session.metadata.describe(found)?,
             xattrs,
             is_share: found.entry.is_vault_root(),
             is_closed: found.is_closed(),
@@ -136,10 +138,10 @@ pub(crate) fn or_omit<T: Default>(
     match part {
         Ok(part) => return Ok(part),
         Err(ClientError::Tampered { what }) => {
-            session.skip(ClientError::tampered(format!("{path}: {what}")))?
+            session.metadata.skip(ClientError::tampered(format!("{path}: {what}")))?
         }
-        Err(error) if error.is_verification_failure() => session.skip(error)?,
-        Err(error @ ClientError::Newer { .. }) => session.skip(error)?,
+        Err(error) if error.is_verification_failure() => session.metadata.skip(error)?,
+        Err(error @ ClientError::Newer { .. }) => session.metadata.skip(error)?,
         Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
         // It was removed or unshared during the listing.
         Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}

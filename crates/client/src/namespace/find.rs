@@ -13,9 +13,11 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 
 use crate::metadata::verify::{Listing, Position};
-use crate::namespace::names::{Page, list};
-use crate::namespace::resolve::{Place, attrs_and_head};
-use crate::session::{EntryInfo, Session};
+use crate::namespace::names::Page;
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::attrs_and_head;
+use crate::types::stat::EntryInfo;
+use crate::session::Session;
 use crate::types::error::ClientError;
 
 /// What the token of a search begins with; one of another listing is no token.
@@ -41,29 +43,32 @@ pub struct Hit {
     pub entry: EntryInfo,
 }
 
-pub(crate) async fn find_page(
-    session: &Session,
-    below: &RemotePath,
-    is_wanted: &(dyn Fn(&str) -> bool + Sync),
-    limits: FindLimits,
-    token: Option<&str>,
-) -> Result<Page<Hit>, ClientError> {
-    let mut search = match token {
-        Some(token) => Search::resumed(below, token).ok_or(ClientError::WrongPageToken)?,
-        None => Search { levels: vec![Level::of(below.clone(), Mark::default())] },
-    };
-    let (mut items, mut looked_at) = (Vec::new(), 0);
-    loop {
-        let (is_full, is_over) = (items.len() >= limits.found, looked_at >= limits.looked_at);
-        let next = (is_full || is_over).then(|| search.token());
-        let Some(hit) = search.next(session).await? else { return Ok(Page { items, next: None }) };
-        let is_hit = is_wanted(hit.entry.name.as_str());
-        if is_over || is_full && is_hit {
-            return Ok(Page { items, next });
-        }
-        looked_at += 1;
-        if is_hit {
-            items.push(hit);
+impl Session {
+    /// A part of what has a wanted name below a directory, in no order, and how to go on.
+    pub async fn find_page(
+        &self,
+        below: &RemotePath,
+        is_wanted: &(dyn Fn(&str) -> bool + Sync),
+        limits: FindLimits,
+        token: Option<&str>,
+    ) -> Result<Page<Hit>, ClientError> {
+        let mut search = match token {
+            Some(token) => Search::resumed(below, token).ok_or(ClientError::WrongPageToken)?,
+            None => Search { levels: vec![Level::of(below.clone(), Mark::default())] },
+        };
+        let (mut items, mut looked_at) = (Vec::new(), 0);
+        loop {
+            let (is_full, is_over) = (items.len() >= limits.found, looked_at >= limits.looked_at);
+            let next = (is_full || is_over).then(|| search.token());
+            let Some(hit) = search.next(self).await? else { return Ok(Page { items, next: None }) };
+            let is_hit = is_wanted(hit.entry.name.as_str());
+            if is_over || is_full && is_hit {
+                return Ok(Page { items, next });
+            }
+            looked_at += 1;
+            if is_hit {
+                items.push(hit);
+            }
         }
     }
 }
@@ -168,7 +173,7 @@ impl Level {
                         return Ok(None);
                     };
                     for found in page {
-                        let (name, stat) = (found.name.clone(), session.describe(&found)?);
+                        let (name, stat) = (found.name.clone(), session.metadata.describe(&found)?);
                         let entry = EntryInfo { name, deleted: false, stat };
                         self.page.push_back((found.key.tag, entry));
                     }
@@ -201,7 +206,7 @@ impl Level {
             let hash = Hash::of("coffer/v1/find", entry.name.as_str().as_bytes());
             (NameTag::from_bytes(*hash.as_bytes()), entry)
         };
-        let entries = list(session, &self.path, false).await?;
+        let entries = session.list(&self.path, false).await?;
         let mut page: Vec<_> = entries.into_iter().map(tagged).collect();
         page.retain(|(tag, _)| self.mark.last.is_none_or(|last| *tag > last));
         page.sort_unstable_by_key(|(tag, _)| *tag);

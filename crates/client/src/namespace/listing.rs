@@ -12,81 +12,24 @@ use coffer_proto::{PAGE_SIZE_MAX, QUERIES_PER_READ};
 
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::{LIST_ATTEMPTS, ListStop, Listing};
-use crate::namespace::resolve::attrs_and_head;
-use crate::session::{EntryInfo, Session};
+use crate::metadata::inode::attrs_and_head;
+use crate::types::stat::EntryInfo;
+use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::session::listings::Listed;
+use crate::session::listings::Names;
 
 /// Entries asked for at a time.
 const LIST_PAGE: u32 = 500;
-/// Names that a session remembers of its listings, all together.
-const REMEMBERED_NAMES_MAX: usize = 32 << 10;
 /// Where more names than this have changed, the directory is listed anew.
 const CHANGED_MAX: usize = QUERIES_PER_READ;
 
-/// A name as it was listed.
-#[derive(Clone)]
-struct Listed {
-    /// The hashes of its leaves, as a server tells them.
-    leaves: Bytes,
-    /// The file's own number of its version; 0 of a directory.
-    version: u64,
-    info: EntryInfo,
-    /// Whether it is shown only to who asks for it.
-    hidden: bool,
-}
 
-/// One directory as it was listed.
-type Names = HashMap<NameTag, Listed>;
 
-/// What a session remembers of the directories it has listed; the oldest goes first.
-#[derive(Default)]
-pub(crate) struct Remembered(Mutex<Kept>);
 
-/// A directory, with or without removed names.
-type Key = (InodeId, bool);
 
-#[derive(Default)]
-struct Kept {
-    listings: HashMap<Key, Arc<Names>>,
-    order: VecDeque<Key>,
-    names: usize,
-}
 
-impl Remembered {
-    fn get(&self, key: &Key) -> Option<Arc<Names>> {
-        self.lock().listings.get(key).cloned()
-    }
 
-    fn keep(&self, key: Key, names: Arc<Names>) {
-        let mut kept = self.lock();
-        kept.forget(&key);
-        if names.len() > REMEMBERED_NAMES_MAX {
-            return;
-        }
-        kept.names += names.len();
-        kept.listings.insert(key, names);
-        kept.order.push_back(key);
-        while kept.names > REMEMBERED_NAMES_MAX
-            && let Some(oldest) = kept.order.front().copied()
-        {
-            kept.forget(&oldest);
-        }
-    }
-
-    /// Nothing panics while it holds the lock.
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl Kept {
-    fn forget(&mut self, key: &Key) {
-        if let Some(names) = self.listings.remove(key) {
-            self.names -= names.len();
-            self.order.retain(|other| other != key);
-        }
-    }
-}
 
 /// The hashes of what was found, as a server tells them.
 fn leaves_of(found: &Found) -> Bytes {
@@ -110,7 +53,7 @@ impl Session {
         directory: Arc<Directory>,
         deleted: bool,
     ) -> Result<Vec<EntryInfo>, ClientError> {
-        if self.at() > 0 {
+        if self.metadata.at() > 0 {
             let names = self.list_anew(directory, false).await?;
             return Ok(sorted(&names));
         }
@@ -157,7 +100,7 @@ impl Session {
 
     fn listed(&self, found: &Found) -> Result<Listed, ClientError> {
         let (name, deleted) = (found.name.clone(), !found.is_live());
-        let info = EntryInfo { name, deleted, stat: self.describe(found)? };
+        let info = EntryInfo { name, deleted, stat: self.metadata.describe(found)? };
         let version = found.head.as_ref().map_or(0, |head| head.leaf.version);
         Ok(Listed { leaves: leaves_of(found), version, info, hidden: found.has_messages() })
     }
@@ -222,7 +165,7 @@ impl Session {
     ) -> Result<Option<Vec<(NameTag, Listed)>>, ClientError> {
         let mut fetched = Vec::with_capacity(wanted.len());
         let tags: Vec<NameTag> = wanted.iter().map(|(tag, _)| *tag).collect();
-        for ((tag, leaves), found) in wanted.iter().zip(self.look_up_tags(directory, &tags).await?)
+        for ((tag, leaves), found) in wanted.iter().zip(self.metadata.look_up_tags(directory, &tags).await?)
         {
             let Some(found) = found else { return Ok(None) };
             let listed = self.listed(&found)?;

@@ -13,8 +13,8 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_proto::v1 as pb;
 
-use crate::account::now_ns;
-use crate::file::upload::plain_attrs;
+use crate::types::clock::now_ns;
+use crate::metadata::inode::plain_attrs;
 use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{
     Directory, FIRST_KEY, Found, Keys, Secret, Wrapped, open_attributes, open_version_info,
@@ -22,244 +22,207 @@ use crate::metadata::inode::{
 };
 use crate::metadata::verify::{Current, ListStop, Listing, Position};
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::namespace::resolve::{Located, Place, attrs_and_head, nothing};
-use crate::session::{EntryInfo, Session, Stat};
+use crate::metadata::inode::Located;
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::{attrs_and_head, nothing};
+use crate::types::stat::{EntryInfo, Stat};
+use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
+use crate::admin::audit::names;
 
 /// Permission bits of a new directory where nothing else is known.
 const DIRECTORY_MODE: u32 = 0o755;
 /// What the token of a page begins with; one of another listing is no token.
 const LIST_TOKEN: u8 = 1;
 
-pub(crate) async fn stat(session: &Session, path: &RemotePath) -> Result<Stat, ClientError> {
-    match session.place(path, attrs_and_head()).await? {
-        Place::Top => Ok(top()),
-        Place::Way(_) => Ok(top()),
-        Place::Home(root) => session.stat_root(&root).await,
-        Place::Name(located) => {
-            let found = located.live(path)?;
-            session.save_marks_if_due().await?;
-            session.describe(&found)
-        }
-    }
-}
-
-pub(crate) async fn list(
-    session: &Session,
-    path: &RemotePath,
-    deleted: bool,
-) -> Result<Vec<EntryInfo>, ClientError> {
-    if path.home().is_none() {
-        return session.list_homes().await;
-    }
-    if let (Place::Way(names), _) = session.start(path).await? {
-        return session.list_way(path, names).await;
-    }
-    let directory = session.directory(path).await?;
-    let entries = match session.list_directory(directory, deleted).await {
-        // The keys of what is shared have been renewed since they were asked for.
-        Err(ClientError::Conflict { .. }) => {
-            session.forget_shares();
-            let directory = session.directory(path).await?;
-            session.list_directory(directory, deleted).await?
-        }
-        entries => entries?,
-    };
-    session.save_marks_if_due().await?;
-    Ok(entries)
-}
-
-pub(crate) async fn list_page(
-    session: &Session,
-    path: &RemotePath,
-    deleted: bool,
-    page_size: u32,
-    token: Option<&str>,
-) -> Result<Page<EntryInfo>, ClientError> {
-    if path.home().is_none() || matches!(session.start(path).await?, (Place::Way(_), _)) {
-        // There is one page, and no token for another.
-        if token.is_some() {
-            return Err(ClientError::WrongPageToken);
-        }
-        return Ok(Page { items: session.list(path, deleted).await?, next: None });
-    }
-    let directory = session.directory(path).await?;
-    let inode = directory.inode;
-    let mut listing = Listing::of(directory, attrs_and_head(), deleted, page_size);
-    if let Some(token) = token {
-        let token = ListToken::decode(token)
-            .filter(|token| token.directory == inode && token.deleted == deleted)
-            .ok_or(ClientError::WrongPageToken)?;
-        listing.resume(token.position, None);
-    }
-    let found = match listing.next_page(session).await {
-        Ok(page) => page.unwrap_or_default(),
-        Err(ListStop::SnapshotGone) => return Err(ClientError::ListingGone),
-        Err(ListStop::Failed(error)) => return Err(error),
-    };
-    let mut items = Vec::with_capacity(found.len());
-    for found in found.into_iter().filter(|found| !found.has_messages()) {
-        let (name, deleted) = (found.name.clone(), !found.is_live());
-        items.push(EntryInfo { name, deleted, stat: session.describe(&found)? });
-    }
-    items.sort_by(|one, other| one.name.cmp(&other.name));
-    let next = (!listing.ended)
-        .then(|| ListToken { directory: inode, deleted, position: listing.position() }.encode());
-    Ok(Page { items, next })
-}
-
-pub(crate) async fn mkdir(
-    session: &Session,
-    path: &RemotePath,
-    parents: bool,
-) -> Result<(), ClientError> {
-    session.mkdir_as(path, parents, (DIRECTORY_MODE, now_ns())).await
-}
-
-pub(crate) async fn rename(
-    session: &Session,
-    from: &RemotePath,
-    to: &RemotePath,
-    guards: &Guards,
-) -> Result<Vec<AccessEffect>, ClientError> {
-    if from == to {
-        return session.locate(from, nothing()).await?.live(from).map(|_| Vec::new());
-    }
-    if from.names().is_empty() {
-        return Err(ClientError::IsAHome { what: from.to_string() });
-    }
-    if from.contains(to) {
-        return Err(ClientError::IntoItself { what: from.to_string() });
-    }
-    if from.home() != to.home() && to.home().is_some() {
-        return Err(ClientError::CrossHome { what: from.to_string() });
-    }
-    let mut attempts = session.attempts(from.to_string());
-    loop {
-        let source = session.locate_to_link(from, guards.want(&guards.source)).await?;
-        let parent = Arc::clone(&source.parent);
-        let moved = source.live(from)?;
-        is_within_reach(&parent, from)?;
-        check_etag(guards.source.as_deref(), Some(&moved), from)?;
-        let target = session.locate_to_link(to, guards.want(&guards.target)).await?;
-        is_within_reach(&target.parent, to)?;
-        let current = target.current();
-        check_etag(guards.target.as_deref(), current, to)?;
-        let mut ops = Vec::new();
-        ops.extend(guards.source.as_ref().and_then(|_| required(&moved)));
-
-        if guards.target.is_some()
-            && let Some(required) = current.and_then(required)
-        {
-            ops.insert(0, required);
-        }
-        let name = Some((moved.key, moved.entry.clone(), moved.hash));
-        let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
-        match session.link(&source, Target { path: to, located: &target }, ops).await? {
-            Ok(effects) => return session.save_marks_if_due().await.map(|()| effects),
-            Err(
-                rejection @ (Rejection::NotEmpty
-                | Rejection::IsADirectory
-                | Rejection::NotADirectory),
-            ) => return Err(ClientError::rejected(rejection, &to.to_string())),
-            Err(rejection) => session.retry(&mut attempts, rejection, from).await?,
-        }
-    }
-}
-
-pub(crate) async fn remove(
-    session: &Session,
-    path: &RemotePath,
-    recursive: bool,
-    if_etag: Option<&str>,
-) -> Result<(), ClientError> {
-    if path.names().is_empty() {
-        return Err(ClientError::IsAHome { what: path.to_string() });
-    }
-    let only_files = |found: &Found| {
-        if found.kind() == Kind::Directory && !recursive {
-            return Err(ClientError::IsADirectory { what: path.to_string() });
-        }
-        Ok(())
-    };
-    session.remove_where(path, only_files, false, if_etag).await
-}
-
-pub(crate) async fn rmdir(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
-    let only_directories = |found: &Found| {
-        if found.kind() != Kind::Directory {
-            return Err(ClientError::NotADirectory { what: path.to_string() });
-        }
-        Ok(())
-    };
-    session.remove_where(path, only_directories, true, None).await
-}
-
-pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
-    let mut attempts = session.attempts(path.to_string());
-    loop {
-        let found = session.locate(path, nothing()).await?.found;
-        let found = found.ok_or_else(|| ClientError::not_found(path))?;
-        match found.entry.state {
-            EntryState::Live => return Err(ClientError::Exists { what: path.to_string() }),
-            EntryState::Moved { .. } => return Err(ClientError::not_found(path)),
-            EntryState::Deleted => {}
-        }
-        let leaf = EntryLeaf { state: EntryState::Live, ..found.entry.clone() };
-        let entry = Change { key: found.key, expected: Some(found.hash), leaf };
-        let op = PlannedOp::within(&found.vault, Op::Undelete { entry }, Vec::new());
-        match session.changes()?.apply(op).await? {
-            Ok(_) => return session.save_marks_if_due().await,
-            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
-        }
-    }
-}
-
-impl Guards {
-    /// What has to be known of a name to compare it with a guard.
-    fn want(&self, guard: &Option<String>) -> pb::Want {
-        if guard.is_some() { attrs_and_head() } else { nothing() }
-    }
-}
-
-/// What is shared by itself keeps its name: only who has access to the directory can change that.
-pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
-    if parent.is_out_of_reach() {
-        let what = format!("only people with access to the directory can move or remove {path}");
-        return Err(ClientError::Denied { what });
-    }
-    Ok(())
-}
-
-/// Checks that what stands under a name is still what the caller has seen; an empty guard: that there is nothing.
-pub(crate) fn check_etag(
-    guard: Option<&str>,
-    current: Option<&Found>,
-    path: &impl ToString,
-) -> Result<(), ClientError> {
-    let fits = match (guard, current) {
-        (None, _) | (Some(""), None) => true,
-        (Some(etag), Some(found)) => found.etag() == etag,
-        (Some(_), None) => false,
-    };
-    if fits { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
-}
-
-/// The op that makes the next one fail if a file has got another version meanwhile. A directory's name says it all.
-pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
-    let head = found.head.as_ref()?.hash;
-    let op = Op::Require { inode: found.inode(), head };
-    Some(PlannedOp::within(&found.vault, op, Vec::new()))
-}
-
 impl Session {
+    /// What a path leads to.
+    pub async fn stat(&self, path: &RemotePath) -> Result<Stat, ClientError> {
+        match self.place(path, attrs_and_head()).await? {
+            Place::Top => Ok(top()),
+            Place::Way(_) => Ok(top()),
+            Place::Home(root) => self.stat_root(&root).await,
+            Place::Name(located) => {
+                let found = located.live(path)?;
+                self.save_marks_if_due().await?;
+                self.metadata.describe(&found)
+            }
+        }
+    }
+
+    /// Moves what `from` names to the name `to`, in the place of a file or an empty directory that has
+    /// it, as 2.rename_if() does. Not into another home.
+    pub async fn rename(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        self.rename_if(from, to, &Guards::none()).await
+    }
+
+    /// Removes a file or symlink; with `recursive` also a directory with everything below it. It can be
+    /// brought back until retention has passed.
+    pub async fn remove(&self, path: &RemotePath, recursive: bool) -> Result<(), ClientError> {
+        remove(self, path, recursive, None).await
+    }
+
+    /// As [`Self::remove`], only if it is still what was seen.
+    pub async fn remove_if(
+        &self,
+        path: &RemotePath,
+        recursive: bool,
+        if_etag: &str,
+    ) -> Result<(), ClientError> {
+        remove(self, path, recursive, Some(if_etag)).await
+    }
+
+    /// The names in a directory, ascending; `deleted` also gives those that were removed. `/` lists the
+    /// own home. The stat of something else than a directory is what it would be listed as.
+    pub async fn list(
+        &self,
+        path: &RemotePath,
+        deleted: bool,
+    ) -> Result<Vec<EntryInfo>, ClientError> {
+        if path.home().is_none() {
+            return self.list_homes().await;
+        }
+        if let (Place::Way(names), _) = self.start(path).await? {
+            return self.list_way(path, names).await;
+        }
+        let directory = self.directory(path).await?;
+        let entries = match self.list_directory(directory, deleted).await {
+            // The keys of what is shared have been renewed since they were asked for.
+            Err(ClientError::Conflict { .. }) => {
+                self.metadata.forget_shares();
+                let directory = self.directory(path).await?;
+                self.list_directory(directory, deleted).await?
+            }
+            entries => entries?,
+        };
+        self.save_marks_if_due().await?;
+        Ok(entries)
+    }
+
+    /// One page of a directory, for callers that keep nothing between pages. All pages are of one
+    /// moment; when that is gone, so is the listing ([`ClientError::ListingGone`]).
+    pub async fn list_page(
+        &self,
+        path: &RemotePath,
+        deleted: bool,
+        page_size: u32,
+        token: Option<&str>,
+    ) -> Result<Page<EntryInfo>, ClientError> {
+        if path.home().is_none() || matches!(self.start(path).await?, (Place::Way(_), _)) {
+            // There is one page, and no token for another.
+            if token.is_some() {
+                return Err(ClientError::WrongPageToken);
+            }
+            return Ok(Page { items: self.list(path, deleted).await?, next: None });
+        }
+        let directory = self.directory(path).await?;
+        let inode = directory.inode;
+        let mut listing = Listing::of(directory, attrs_and_head(), deleted, page_size);
+        if let Some(token) = token {
+            let token = ListToken::decode(token)
+                .filter(|token| token.directory == inode && token.deleted == deleted)
+                .ok_or(ClientError::WrongPageToken)?;
+            listing.resume(token.position, None);
+        }
+        let found = match listing.next_page(self).await {
+            Ok(page) => page.unwrap_or_default(),
+            Err(ListStop::SnapshotGone) => return Err(ClientError::ListingGone),
+            Err(ListStop::Failed(error)) => return Err(error),
+        };
+        let mut items = Vec::with_capacity(found.len());
+        for found in found.into_iter().filter(|found| !found.has_messages()) {
+            let (name, deleted) = (found.name.clone(), !found.is_live());
+            items.push(EntryInfo { name, deleted, stat: self.metadata.describe(&found)? });
+        }
+        items.sort_by(|one, other| one.name.cmp(&other.name));
+        let next = (!listing.ended)
+            .then(|| ListToken { directory: inode, deleted, position: listing.position() }.encode());
+        Ok(Page { items, next })
+    }
+
+    /// Makes a directory. With `parents`, also those above it, and one that exists is good.
+    pub async fn mkdir(
+        &self,
+        path: &RemotePath,
+        parents: bool,
+    ) -> Result<(), ClientError> {
+        self.mkdir_as(path, parents, (DIRECTORY_MODE, now_ns())).await
+    }
+
+    /// As [`Self::rename`], only if both names are as they were seen.
+    pub async fn rename_if(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        guards: &Guards,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        if from == to {
+            return self.locate(from, nothing()).await?.live(from).map(|_| Vec::new());
+        }
+        if from.names().is_empty() {
+            return Err(ClientError::IsAHome { what: from.to_string() });
+        }
+        if from.contains(to) {
+            return Err(ClientError::IntoItself { what: from.to_string() });
+        }
+        if from.home() != to.home() && to.home().is_some() {
+            return Err(ClientError::CrossHome { what: from.to_string() });
+        }
+        let mut attempts = self.attempts(from.to_string());
+        loop {
+            let source = self.locate_to_link(from, guards.want(&guards.source)).await?;
+            let parent = Arc::clone(&source.parent);
+            let moved = source.live(from)?;
+            is_within_reach(&parent, from)?;
+            check_etag(guards.source.as_deref(), Some(&moved), from)?;
+            let target = self.locate_to_link(to, guards.want(&guards.target)).await?;
+            is_within_reach(&target.parent, to)?;
+            let current = target.current();
+            check_etag(guards.target.as_deref(), current, to)?;
+            let mut ops = Vec::new();
+            ops.extend(guards.source.as_ref().and_then(|_| required(&moved)));
+
+            if guards.target.is_some()
+                && let Some(required) = current.and_then(required)
+            {
+                ops.insert(0, required);
+            }
+            let name = Some((moved.key, moved.entry.clone(), moved.hash));
+            let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
+            match self.link(&source, Target { path: to, located: &target }, ops).await? {
+                Ok(effects) => return self.save_marks_if_due().await.map(|()| effects),
+                Err(
+                    rejection @ (Rejection::NotEmpty
+                    | Rejection::IsADirectory
+                    | Rejection::NotADirectory),
+                ) => return Err(ClientError::rejected(rejection, &to.to_string())),
+                Err(rejection) => self.retry(&mut attempts, rejection, from).await?,
+            }
+        }
+    }
+
+    /// Removes an empty directory.
+    pub async fn rmdir(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let only_directories = |found: &Found| {
+            if found.kind() != Kind::Directory {
+                return Err(ClientError::NotADirectory { what: path.to_string() });
+            }
+            Ok(())
+        };
+        self.remove_where(path, only_directories, true, None).await
+    }
+
     /// Applies an op with others before it on which it depends; gives its outcome.
     pub(crate) async fn apply_guarded(
         &self,
         ops: Vec<PlannedOp>,
     ) -> Result<OpOutcome, ClientError> {
-        let outcomes = self.changes()?.apply_together(ops).await?;
+        let outcomes = self.metadata.changes()?.apply_together(ops).await?;
         let refused = outcomes.iter().find(|outcome| outcome.is_err()).cloned();
         refused.or_else(|| outcomes.last().cloned()).ok_or(ClientError::Stopped)
     }
@@ -323,7 +286,7 @@ impl Session {
             }
             let (directory, op) =
                 self.new_directory(&located.parent, &located.name, former, mode, mtime_ns);
-            match self.changes()?.apply(op).await? {
+            match self.metadata.changes()?.apply(op).await? {
                 Ok(_) => return Ok(directory),
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
@@ -399,11 +362,11 @@ impl Session {
             let name = name.as_str();
             name.parse().map_err(|why| ClientError::invalid_name(name, why))
         };
-        let own = self.stat_root(self.own_home()).await?;
+        let own = self.stat_root(self.metadata.own_home()).await?;
         let mut homes =
             vec![EntryInfo { name: file_name(self.name())?, deleted: false, stat: own }];
-        self.forget_shares();
-        let roots = self.listed_roots().await?;
+        self.metadata.forget_shares();
+        let roots = self.metadata.listed_roots().await?;
         let roots = roots.iter().filter(|root| !root.has_messages());
         let others: BTreeSet<&UserName> = roots.map(|root| &root.owner).collect();
         for owner in others {
@@ -433,39 +396,9 @@ impl Session {
         Ok(entries)
     }
 
-    /// What is known about a verified name.
-    pub(crate) fn describe(&self, found: &Found) -> Result<Stat, ClientError> {
-        let (cluster, inode) = (&self.connection().cluster, found.inode());
-        let mut stat = Stat {
-            inode: Some(inode),
-            kind: found.kind(),
-            mode: 0,
-            mtime_ns: 0,
-            length: 0,
-            version: 0,
-            class: None,
-            target: None,
-            etag: Some(found.etag()),
-        };
-        if let Some(attrs) = &found.attrs {
-            let attrs = open_attributes(cluster, inode, found.secret.keys()?, attrs)?;
-            (stat.mode, stat.mtime_ns) = (attrs.mode.bits(), attrs.mtime_ns);
-        }
-        if let (Secret::File(key), Some(head)) = (&found.secret, &found.head) {
-            let info = open_version_info(cluster, inode, key, head)?;
-            (stat.length, stat.version) = (info.length, found.version());
-            if found.kind() == Kind::Symlink {
-                stat.target = info.inline.map(|target| target.to_vec());
-            } else {
-                stat.mtime_ns = info.mtime_ns;
-                stat.class = Some(head.leaf.class);
-            }
-        }
-        Ok(stat)
-    }
 
     async fn stat_root(&self, root: &Directory) -> Result<Stat, ClientError> {
-        let attrs = self.attrs_of(root.inode, &root.vault).await?;
+        let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
         let key = Keys::Directory(root);
         let attrs = open_attributes(&self.connection().cluster, root.inode, key, &attrs)?;
         Ok(Stat {
@@ -476,6 +409,87 @@ impl Session {
         })
     }
 }
+
+
+
+
+
+pub(crate) async fn remove(
+    session: &Session,
+    path: &RemotePath,
+    recursive: bool,
+    if_etag: Option<&str>,
+) -> Result<(), ClientError> {
+    if path.names().is_empty() {
+        return Err(ClientError::IsAHome { what: path.to_string() });
+    }
+    let only_files = |found: &Found| {
+        if found.kind() == Kind::Directory && !recursive {
+            return Err(ClientError::IsADirectory { what: path.to_string() });
+        }
+        Ok(())
+    };
+    session.remove_where(path, only_files, false, if_etag).await
+}
+
+
+pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    let mut attempts = session.attempts(path.to_string());
+    loop {
+        let found = session.locate(path, nothing()).await?.found;
+        let found = found.ok_or_else(|| ClientError::not_found(path))?;
+        match found.entry.state {
+            EntryState::Live => return Err(ClientError::Exists { what: path.to_string() }),
+            EntryState::Moved { .. } => return Err(ClientError::not_found(path)),
+            EntryState::Deleted => {}
+        }
+        let leaf = EntryLeaf { state: EntryState::Live, ..found.entry.clone() };
+        let entry = Change { key: found.key, expected: Some(found.hash), leaf };
+        let op = PlannedOp::within(&found.vault, Op::Undelete { entry }, Vec::new());
+        match session.metadata.changes()?.apply(op).await? {
+            Ok(_) => return session.save_marks_if_due().await,
+            Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
+        }
+    }
+}
+
+impl Guards {
+    /// What has to be known of a name to compare it with a guard.
+    fn want(&self, guard: &Option<String>) -> pb::Want {
+        if guard.is_some() { attrs_and_head() } else { nothing() }
+    }
+}
+
+/// What is shared by itself keeps its name: only who has access to the directory can change that.
+pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
+    if parent.is_out_of_reach() {
+        let what = format!("only people with access to the directory can move or remove {path}");
+        return Err(ClientError::Denied { what });
+    }
+    Ok(())
+}
+
+/// Checks that what stands under a name is still what the caller has seen; an empty guard: that there is nothing.
+pub(crate) fn check_etag(
+    guard: Option<&str>,
+    current: Option<&Found>,
+    path: &impl ToString,
+) -> Result<(), ClientError> {
+    let fits = match (guard, current) {
+        (None, _) | (Some(""), None) => true,
+        (Some(etag), Some(found)) => found.etag() == etag,
+        (Some(_), None) => false,
+    };
+    if fits { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
+}
+
+/// The op that makes the next one fail if a file has got another version meanwhile. A directory's name says it all.
+pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
+    let head = found.head.as_ref()?.hash;
+    let op = Op::Require { inode: found.inode(), head };
+    Some(PlannedOp::within(&found.vault, op, Vec::new()))
+}
+
 
 /// Part of a listing, and how to go on.
 #[derive(Clone, Debug, PartialEq, Eq)]

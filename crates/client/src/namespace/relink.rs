@@ -10,12 +10,13 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 
-use crate::history::versions::tombstone;
+use crate::metadata::inode::tombstone;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Found, Wrapped, child_secret, seal_entry};
 use crate::metadata::verify::{Current, Vault};
 use crate::namespace::acl::rotate::deferred;
-use crate::namespace::resolve::{Located, join, nothing};
+use crate::metadata::inode::Located;
+use crate::metadata::inode::{join, nothing};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -79,14 +80,14 @@ impl Session {
             return Ok(linked);
         }
         for _ in 0..PUT_BACK_ATTEMPTS {
-            self.forget_shares();
+            self.metadata.forget_shares();
             let located = self.locate_to_link(target.path, nothing()).await?;
             if located.found.as_ref().is_none_or(|found| found.hash != removed) {
                 return Ok(linked);
             }
             let op =
-                self.link_op(&self.current(parent, displaced).await?, &located, Some(removed))?;
-            self.changes()?.apply(op).await?.ok();
+                self.link_op(&self.metadata.current(parent, displaced).await?, &located, Some(removed))?;
+            self.metadata.changes()?.apply(op).await?.ok();
         }
         Err(ClientError::Refused {
             detail: format!("{} could not be replaced and is in the trash", target.path),
@@ -136,7 +137,7 @@ impl Session {
         };
         let mut reparented = Vec::new();
         for (_, share) in &shares {
-            if (crosses || share.vault.has_new_parent()) && self.is_in_place(share).await? {
+            if (crosses || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await? {
                 reparented.push(share);
             }
         }
@@ -152,7 +153,7 @@ impl Session {
             deferred(self.place_rotated(path, nothing()).await)?;
         }
         if !shares.is_empty() {
-            self.forget_shares();
+            self.metadata.forget_shares();
         }
         Ok(Ok(effects))
     }
@@ -166,7 +167,7 @@ impl Session {
         let mut shares =
             Vec::from_iter(found.entry.is_vault_root().then(|| (to.clone(), found.clone())));
         if found.directory().is_some() {
-            let below = match self.shares_below(found.inode()).await {
+            let below = match self.metadata.shares_below(found.inode()).await {
                 Err(ClientError::OtherRelease) => Vec::new(),
                 below => below?,
             };
@@ -265,7 +266,7 @@ impl Session {
         &self,
         ids: &BTreeSet<PrincipalId>,
     ) -> Result<Vec<UserName>, ClientError> {
-        let people = self.principals(&Vec::from_iter(ids.iter().copied())).await?;
+        let people = self.metadata.principals(&Vec::from_iter(ids.iter().copied())).await?;
         let mut names: Vec<UserName> = people.into_iter().map(|who| who.name).collect();
         names.sort();
         Ok(names)

@@ -15,16 +15,10 @@ use crate::metadata::inode::{Directory, Found, Secret};
 use crate::metadata::verify::Vault;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::metadata::inode::Located;
+use crate::metadata::inode::nothing;
 
-/// What is wanted beyond the name.
-pub(crate) fn nothing() -> pb::Want {
-    pb::Want::default()
-}
 
-/// Mode, times, and the current version without slots.
-pub(crate) fn attrs_and_head() -> pb::Want {
-    pb::Want { attrs: true, head: true, ..pb::Want::default() }
-}
 
 /// The slots of a small file as well.
 pub(crate) fn all_of_a_small_file() -> pb::Want {
@@ -72,25 +66,7 @@ impl Place {
     }
 }
 
-/// A name in a directory that exists.
-pub(crate) struct Located {
-    pub(crate) parent: Arc<Directory>,
-    pub(crate) name: FileName,
-    /// What stands under the name: live, a tombstone, or nothing.
-    pub(crate) found: Option<Found>,
-}
 
-impl Located {
-    /// The live entry under the name.
-    pub(crate) fn current(&self) -> Option<&Found> {
-        self.found.as_ref().filter(|found| found.is_live())
-    }
-
-    /// What stands under the name, if it is live.
-    pub(crate) fn live(self, path: &RemotePath) -> Result<Found, ClientError> {
-        self.found.filter(Found::is_live).ok_or_else(|| ClientError::not_found(path))
-    }
-}
 
 impl Session {
     /// Finds what a path leads to. Everything but the last name must exist.
@@ -102,7 +78,7 @@ impl Session {
         match self.place_by_known_keys(path, want).await {
             // The keys of what is shared have been renewed since they were asked for.
             Err(ClientError::Conflict { .. }) => {
-                self.forget_shares();
+                self.metadata.forget_shares();
                 self.place_by_known_keys(path, want).await
             }
             place => place,
@@ -135,7 +111,7 @@ impl Session {
     ) -> Result<(Place, usize), ClientError> {
         let Some(home) = path.home() else { return Ok((Place::Top, 0)) };
         if home == self.name() {
-            return Ok((Place::Home(Arc::clone(self.own_home())), 0));
+            return Ok((Place::Home(Arc::clone(self.metadata.own_home())), 0));
         }
         Box::pin(self.start_in_share(path, want)).await
     }
@@ -188,7 +164,7 @@ impl Session {
             let complete = done + guess.tags.len() == names.len();
             let wanted = if complete { want } else { nothing() };
             let mut steps =
-                self.follow_tags(&at, &guess.tags, &guess.directories, wanted).await?.into_iter();
+                self.metadata.follow_tags(&at, &guess.tags, &guess.directories, wanted).await?.into_iter();
             for number in 0..guess.tags.len() {
                 let last = done + 1 == names.len();
                 let Some((parent, found)) = steps.next() else {
@@ -251,7 +227,3 @@ fn missing(path: &RemotePath, at: usize) -> ClientError {
     ClientError::not_found(above(path, at))
 }
 
-/// The path of a name in a directory.
-pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
-    directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
-}

@@ -40,7 +40,7 @@ impl Session {
                 ClientError::Denied { what }
             });
         }
-        if is_own && home != self.own_home().inode {
+        if is_own && home != self.metadata.own_home().inode {
             return Err(ClientError::tampered("the usage of another home"));
         }
         Ok(HomeUsage {
@@ -50,6 +50,11 @@ impl Session {
             used_inodes: answer.used_inodes,
             used_rows: answer.used_rows,
         })
+    }
+
+    /// What the user's own home uses and may use.
+    pub async fn usage(&self) -> Result<HomeUsage, ClientError> {
+        self.usage_of(self.name()).await
     }
 }
 

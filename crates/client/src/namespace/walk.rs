@@ -3,7 +3,8 @@
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 
-use crate::session::{EntryInfo, Session, Stat};
+use crate::types::stat::{EntryInfo, Stat};
+use crate::session::Session;
 use crate::types::error::ClientError;
 
 /// One name of a tree that is walked.
@@ -33,16 +34,19 @@ struct Level {
     rest: Vec<EntryInfo>,
 }
 
-pub(crate) async fn walk_tree(
-    session: &Session,
-    path: &RemotePath,
-    deepest: usize,
-) -> Result<(Visit, TreeWalk), ClientError> {
-    let stat = session.stat(path).await?;
-    let mut walk = TreeWalk { session: session.clone(), open: Vec::new(), deepest };
-    let first = Visit { path: path.clone(), depth: 0, last: true, stat };
-    walk.enter(&first).await?;
-    Ok((first, walk))
+impl Session {
+    /// Walks a path and everything below it, down to `deepest` levels. The first visit is the path itself.
+    pub async fn walk_tree(
+        &self,
+        path: &RemotePath,
+        deepest: usize,
+    ) -> Result<(Visit, TreeWalk), ClientError> {
+        let stat = self.stat(path).await?;
+        let mut walk = TreeWalk { session: self.clone(), open: Vec::new(), deepest };
+        let first = Visit { path: path.clone(), depth: 0, last: true, stat };
+        walk.enter(&first).await?;
+        Ok((first, walk))
+    }
 }
 
 impl TreeWalk {

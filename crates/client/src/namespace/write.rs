@@ -6,7 +6,8 @@ use coffer_model::op::Rejection;
 use coffer_proto::v1 as pb;
 
 use crate::metadata::inode::{Directory, Found};
-use crate::namespace::resolve::{Located, Place};
+use crate::metadata::inode::Located;
+use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::conflict::ConflictRetry;
@@ -95,8 +96,8 @@ impl Session {
     ) -> Result<(), ClientError> {
         match rejection {
             Rejection::Conflict { .. } | Rejection::ReceiptsExpired => {}
-            Rejection::AccessChanged | Rejection::KeysStale => self.forget_shares(),
-            Rejection::NotFound if attempts.allows_missing() => self.forget_shares(),
+            Rejection::AccessChanged | Rejection::KeysStale => self.metadata.forget_shares(),
+            Rejection::NotFound if attempts.allows_missing() => self.metadata.forget_shares(),
             rejection => return Err(ClientError::rejected(rejection, &path.to_string())),
         }
         attempts.next_attempt().await

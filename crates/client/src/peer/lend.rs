@@ -15,7 +15,8 @@ use crate::chunk::transfer::Fetched;
 use crate::file::reader::Content;
 use crate::file::upload::blocking;
 use crate::local::cache::ChunkCache;
-use crate::session::{Session, Stat};
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 use crate::util::rate_limit::RateLimit;
 

@@ -18,14 +18,13 @@ use coffer_model::object::Kind;
 use serde::{Deserialize, Serialize};
 
 pub use self::send::Outgoing;
-pub(crate) use self::send::send;
 use crate::file::reader::Content;
 use crate::metadata::inode::{Found, Secret};
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{Listing, SharedRoot};
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{Entry, join, or_omit, parse_path};
-use crate::namespace::resolve::attrs_and_head;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
@@ -150,52 +149,56 @@ fn number_of(name: &FileName) -> Option<u64> {
     is_number.then(|| digits.parse().ok()).flatten()
 }
 
-pub(crate) async fn inbox(session: &Session, wanted: &Wanted) -> Result<Inbox, ClientError> {
-    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
-    let mut attempts = session.attempts(marks_at.to_string());
-    loop {
-        let (mut marks, version) = read_marks(session, &marks_at).await?;
-        let mut inbox = gather(session, wanted, &mut marks).await?;
-        if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
-            inbox.is_noted = true;
+impl Session {
+    /// Messages to the user, which are noted as read.
+    pub async fn inbox(&self, wanted: &Wanted) -> Result<Inbox, ClientError> {
+        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
+        let mut attempts = self.attempts(marks_at.to_string());
+        loop {
+            let (mut marks, version) = read_marks(self, &marks_at).await?;
+            let mut inbox = gather(self, wanted, &mut marks).await?;
+            if wanted.is_all() || wanted.is_files() || inbox.messages.is_empty() {
+                inbox.is_noted = true;
+                return Ok(inbox);
+            }
+            // First it is noted and then shown, so that two machines do not show the same.
+            match write_marks(self, &marks_at, &marks, version).await {
+                Ok(()) => inbox.is_noted = true,
+                Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
+                    attempts.next_attempt().await?;
+                    continue;
+                }
+                Err(error) if error.is_temporary() || error.is_verification_failure() => {
+                    return Err(error);
+                }
+                Err(error) => tracing::warn!(%error, "it is not noted which messages were read"),
+            }
             return Ok(inbox);
         }
-        // First it is noted and then shown, so that two machines do not show the same.
-        match write_marks(session, &marks_at, &marks, version).await {
-            Ok(()) => inbox.is_noted = true,
-            Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
-                attempts.next_attempt().await?;
-                continue;
+    }
+
+    /// Notes that a file was received that somebody sent.
+    pub async fn note_received(&self, message: &Message) -> Result<(), ClientError> {
+        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
+        let key = key_of(&message.from, message.group.as_ref());
+        let mut attempts = self.attempts(marks_at.to_string());
+        loop {
+            let (mut marks, version) = read_marks(self, &marks_at).await?;
+            let received = marks.received.entry(key.clone()).or_default();
+            received.insert(message.number);
+            while received.len() > KEPT {
+                received.pop_first();
             }
-            Err(error) if error.is_temporary() || error.is_verification_failure() => {
-                return Err(error);
+            match write_marks(self, &marks_at, &marks, version).await {
+                Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
+                    attempts.next_attempt().await?;
+                }
+                done => return done,
             }
-            Err(error) => tracing::warn!(%error, "it is not noted which messages were read"),
         }
-        return Ok(inbox);
     }
 }
 
-/// Notes that a file was received, so that it is not fetched again.
-pub(crate) async fn note_received(session: &Session, message: &Message) -> Result<(), ClientError> {
-    let marks_at = parse_path(format!("/{}/{MESSAGES}/read", session.name()))?;
-    let key = key_of(&message.from, message.group.as_ref());
-    let mut attempts = session.attempts(marks_at.to_string());
-    loop {
-        let (mut marks, version) = read_marks(session, &marks_at).await?;
-        let received = marks.received.entry(key.clone()).or_default();
-        received.insert(message.number);
-        while received.len() > KEPT {
-            received.pop_first();
-        }
-        match write_marks(session, &marks_at, &marks, version).await {
-            Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
-                attempts.next_attempt().await?;
-            }
-            done => return done,
-        }
-    }
-}
 
 /// Under which name it is noted what was read.
 fn key_of(from: &UserName, group: Option<&UserName>) -> String {
@@ -240,8 +243,8 @@ async fn gather(
     wanted: &Wanted,
     marks: &mut Marks,
 ) -> Result<Inbox, ClientError> {
-    session.forget_shares();
-    let roots = session.listed_roots().await?;
+    session.metadata.forget_shares();
+    let roots = session.metadata.listed_roots().await?;
     let mut inbox = Inbox::default();
     let own = parse_path(format!("/{}/{MESSAGES}/messages", session.name()))?;
     let written_to = match session.list(&own, false).await {
@@ -323,7 +326,7 @@ fn cut(inbox: &mut Inbox, latest: bool) {
 /// Whether the user shares something with whoever has sent messages.
 async fn shares_with(session: &Session, root: &SharedRoot) -> Result<bool, ClientError> {
     let Some(sender) = root.vault.owner() else { return Ok(false) };
-    let shared = session.shares_of(sender).await?;
+    let shared = session.metadata.shares_of(sender).await?;
     Ok(shared.iter().any(|it| it.owner == *session.name() && !it.has_messages()))
 }
 

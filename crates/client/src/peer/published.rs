@@ -15,7 +15,6 @@ use coffer_model::object::{Kind, Role};
 use coffer_model::op::Op;
 
 pub use self::search::Published;
-pub(crate) use self::search::search;
 use self::update::{Pair, update};
 use crate::metadata::commit::PlannedOp;
 use crate::namespace::acl::sharing::AccessGrant;
@@ -24,9 +23,8 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 use crate::types::progress::Progress;
+use crate::metadata::shares::PUBLIC;
 
-/// The name of the directory.
-pub(crate) const PUBLIC: &str = "public";
 /// The longest description.
 const ABOUT_BYTES_MAX: usize = 1000;
 /// Extended attributes of a publication: its description, and the totals of a directory.
@@ -68,90 +66,76 @@ struct Plan {
     preview: PublishPreview,
 }
 
-pub(crate) async fn preview(
-    session: &Session,
-    path: &RemotePath,
-    options: &PublishOptions,
-) -> Result<PublishPreview, ClientError> {
-    let Plan { target, mut preview, .. } = Plan::new(session, path, options).await?;
-    let public = public_of(session.name())?;
-    add(&mut preview.visible, &public);
-    let mut pending = Vec::from_iter(existing(session, &public).await?);
-    while preview.visible.len() < NAMES_MAX
-        && let Some(entry) = pending.pop()
-    {
-        if entry.path != target {
-            add(&mut preview.visible, &entry.path);
-            pending.extend(entry.children(session, NAMES_MAX).await?);
+impl Session {
+    /// Checks a request to publish and returns its effects, without changing anything.
+    pub async fn preview_publish(
+        &self,
+        path: &RemotePath,
+        options: &PublishOptions,
+    ) -> Result<PublishPreview, ClientError> {
+        let Plan { target, mut preview, .. } = Plan::new(self, path, options).await?;
+        let public = public_of(self.name())?;
+        add(&mut preview.visible, &public);
+        let mut pending = Vec::from_iter(existing(self, &public).await?);
+        while preview.visible.len() < NAMES_MAX
+            && let Some(entry) = pending.pop()
+        {
+            if entry.path != target {
+                add(&mut preview.visible, &entry.path);
+                pending.extend(entry.children(self, NAMES_MAX).await?);
+            }
         }
+        Ok(preview)
     }
-    Ok(preview)
-}
 
-pub(crate) async fn publish(
-    session: &Session,
-    path: &RemotePath,
-    options: &PublishOptions,
-    progress: &dyn Progress,
-) -> Result<RemotePath, ClientError> {
-    let mut plan = Plan::new(session, path, options).await?;
-    session.open_to_everybody(&public_of(session.name())?).await?;
-    let is_renamed = options.moves && plan.previous.is_none();
-    if is_renamed {
-        let guards = Guards { source: None, target: Some(String::new()) };
-        session.rename_if(path, &plan.target, &guards).await?;
-    } else {
-        if plan.previous.is_some() {
-            // Opening the directory to everybody may have rotated its keys.
-            plan.previous = existing(session, &plan.target).await?;
+    /// Copies a file or directory to where everybody in the cluster, and every server, can read it. Gives its new path.
+    pub async fn publish(
+        &self,
+        path: &RemotePath,
+        options: &PublishOptions,
+        progress: &dyn Progress,
+    ) -> Result<RemotePath, ClientError> {
+        let mut plan = Plan::new(self, path, options).await?;
+        self.open_to_everybody(&public_of(self.name())?).await?;
+        let is_renamed = options.moves && plan.previous.is_none();
+        if is_renamed {
+            let guards = Guards { source: None, target: Some(String::new()) };
+            self.rename_if(path, &plan.target, &guards).await?;
+        } else {
+            if plan.previous.is_some() {
+                // Opening the directory to everybody may have rotated its keys.
+                plan.previous = existing(self, &plan.target).await?;
+            }
+            update(self, &plan.snapshot, plan.root(), progress).await?;
         }
-        update(session, &plan.snapshot, plan.root(), progress).await?;
+        plan.describe(self, options).await?;
+        if options.moves && !is_renamed {
+            self.remove(path, true).await?;
+        }
+        Ok(plan.target)
     }
-    plan.describe(session, options).await?;
-    if options.moves && !is_renamed {
-        session.remove(path, true).await?;
+
+    /// Removes an item from the public directory, given its name there or its full path. Returns its path.
+    pub async fn unpublish(&self, what: &str) -> Result<RemotePath, ClientError> {
+        let public = public_of(self.name())?;
+        let path = if what.starts_with('/') {
+            parse_path(what.to_owned())?
+        } else {
+            join(&public, &what.parse().map_err(|why| ClientError::invalid_name(what, why))?)?
+        };
+        if !public.contains(&path) || path == public {
+            return Err(ClientError::InvalidArgument {
+                field: "path",
+                rule: "must be inside your public directory",
+            });
+        }
+        self.remove(&path, true).await?;
+        Ok(path)
     }
-    Ok(plan.target)
 }
 
-/// Removes an item from the public directory, given its name there or its full path.
-pub(crate) async fn unpublish(session: &Session, what: &str) -> Result<RemotePath, ClientError> {
-    let public = public_of(session.name())?;
-    let path = if what.starts_with('/') {
-        parse_path(what.to_owned())?
-    } else {
-        join(&public, &what.parse().map_err(|why| ClientError::invalid_name(what, why))?)?
-    };
-    if !public.contains(&path) || path == public {
-        return Err(ClientError::InvalidArgument {
-            field: "path",
-            rule: "must be inside your public directory",
-        });
-    }
-    session.remove(&path, true).await?;
-    Ok(path)
-}
 
-/// Counts the user as a downloader of the publication that contains `path`, if any. Only failed verification is an error: a
-/// download must not fail over a counter.
-pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
-    let is_publication =
-        |path: &RemotePath| matches!(path.names(), [first, _] if first.as_str() == PUBLIC);
-    let publication = path.prefixes().find(is_publication);
-    let Some(publication) = publication.filter(|_| path.home() != Some(session.name())) else {
-        return Ok(());
-    };
-    let counted = async {
-        let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
-        session.changes()?.apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new())).await
-    };
-    match Box::pin(counted).await {
-        Ok(Ok(_)) => {}
-        Err(error) if error.is_verification_failure() => return Err(error),
-        Ok(Err(_)) | Err(_) => tracing::debug!("the download was not counted"),
-    }
-    Ok(())
-}
+
 
 impl Plan {
     async fn new(

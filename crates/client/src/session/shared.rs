@@ -26,12 +26,13 @@ use crate::metadata::inode::{Directory, Found};
 use crate::metadata::known_keys::People;
 use crate::metadata::shares::Shares;
 use crate::metadata::verify::{Checkpoints, Questions, Vault, Verifier};
-use crate::namespace::listing::Remembered;
+use crate::session::listings::Remembered;
 use crate::session::state::SessionState;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
-use crate::util::clock::LogClock;
+use crate::types::clock::LogClock;
 use crate::util::conflict::{ConflictQueues, ConflictRetry};
+use crate::metadata::Metadata;
 
 /// The folder, below the user's own, of chunks for other machines.
 pub(super) const PEER_FOLDER: &str = "peer";
@@ -40,20 +41,13 @@ const DIRECTORIES_REMEMBERED: usize = 16 * 1024;
 
 /// What all clones of a session are.
 pub(super) struct Shared {
-    pub(super) connection: Arc<Connection>,
-    pub(super) name: UserName,
-    /// The root of the user's own home.
-    home: Arc<Directory>,
     pub(super) certificate: SignedCertificate,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
     chunks: Chunks,
-    questions: Questions,
     listings: Remembered,
-    changes: Changes,
     conflicts: ConflictQueues,
     cores: Arc<Semaphore>,
     journal: Journal,
-    shares: Shares,
     rotating: tokio::sync::Mutex<()>,
     sources: Arc<Sources>,
 }
@@ -116,21 +110,16 @@ impl Session {
         let shared = Shared {
             sources: Arc::new(Sources::new(&connection, peer_dir)),
             chunks: Chunks::start(&connection),
-            questions: Questions::start(&connection),
             listings: Remembered::default(),
-            changes: Changes::start(Arc::clone(&connection)),
             conflicts: ConflictQueues::default(),
-            connection,
-            name,
-            home: Arc::new(Directory::of_home(home, (generation, secret), former_homes, &vault)),
             certificate,
             directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
             cores: Arc::new(Semaphore::new(cores)),
             rotating: tokio::sync::Mutex::default(),
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
-            shares: Shares::default(),
         };
-        Ok(Self { shared: Arc::new(shared), at: None, skipped: None })
+        let home = Directory::of_home(home, (generation, secret), former_homes, &vault);
+        Ok(Self { shared: Arc::new(shared), metadata: Metadata::start(connection, name, home) })
     }
 
     /// Leaves the session with the cluster, sealed under a token, so that who shows the token at any
@@ -144,7 +133,7 @@ impl Session {
         let leaf = SealedSessionLeaf { payload: payload_hash(&sealed) };
         let sealed_session = Change { key: token.session(), expected: None, leaf };
         let op = PlannedOp::new(Op::SealSession { sealed: sealed_session }, vec![sealed]);
-        let outcome = self.changes()?.apply(op).await?;
+        let outcome = self.metadata.changes()?.apply(op).await?;
         outcome.map(|_| ()).map_err(|rejection| ClientError::rejected(rejection, "the session"))
     }
 
@@ -153,25 +142,15 @@ impl Session {
     }
 
     pub(crate) fn connection(&self) -> &Arc<Connection> {
-        &self.shared.connection
+        self.metadata.connection()
     }
 
-    /// The root of the user's own home.
-    pub(crate) fn own_home(&self) -> &Arc<Directory> {
-        &self.shared.home
-    }
 
     pub(crate) fn sources(&self) -> &Arc<Sources> {
         &self.shared.sources
     }
 
-    pub(crate) fn shares(&self) -> &Shares {
-        &self.shared.shares
-    }
 
-    pub(crate) fn people(&self) -> &People {
-        &self.connection().people
-    }
 
     /// Held while a directory's key is rotated, so that concurrent writes do it once.
     pub(crate) fn rotating(&self) -> &tokio::sync::Mutex<()> {
@@ -182,30 +161,16 @@ impl Session {
         &self.shared.listings
     }
 
-    pub(crate) fn questions(&self) -> &Questions {
-        &self.shared.questions
-    }
 
     pub(crate) fn chunks(&self) -> &Chunks {
         &self.shared.chunks
     }
 
-    /// The way of changes. There is none into the past.
-    pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
-        match self.at {
-            None => Ok(&self.shared.changes),
-            Some(_) => Err(ClientError::Invalid { what: "the past cannot be changed".to_owned() }),
-        }
-    }
 
-    /// The revision that is read; 0: the present.
-    pub(crate) fn at(&self) -> u64 {
-        self.at.unwrap_or_default()
-    }
 
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
-        Self { at: Some(at), ..self.clone() }
+        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.at_revision(at) }
     }
 
     /// The attempts of one operation on what a path names.
@@ -234,7 +199,7 @@ impl Session {
 
     /// Remembers the keys of a live directory, and forgets those of one that is gone.
     pub(crate) fn remember(&self, found: &Found) {
-        if self.at.is_some() {
+        if self.metadata.is_past() {
             return;
         }
         let key = (found.key.directory, found.key.tag);
@@ -246,5 +211,9 @@ impl Session {
 
     pub(crate) fn remembered(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
         self.shared.directories.get(&(directory, tag))
+    }
+
+    pub(crate) fn signed_certificate(&self) -> &SignedCertificate {
+        &self.shared.certificate
     }
 }

@@ -17,12 +17,12 @@ use coffer_proto::v1::answer::Answer;
 use coffer_service::grpc::status::status;
 use tonic::Code;
 
-use super::{MIB, World, noise, path, put, read};
+use super::{MIB, World, noise, path, read};
 use crate::metadata::verify::{Proven, object_query};
-use crate::namespace::resolve::attrs_and_head;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::session::state::SessionFile;
-use crate::transport::pinning::StateDir;
+use crate::local::state_dir::StateDir;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 
@@ -121,7 +121,7 @@ async fn another_files_proof_is_refused() {
 
 /// Whether a proof passes as that of `object`.
 fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bool {
-    let (verifier, vault) = (&session.connection().verifier, &session.own_home().vault);
+    let (verifier, vault) = (&session.connection().verifier, &session.metadata.own_home().vault);
     match object {
         Object::Entry(key) => verifier.entry(proven, leaf, *key, vault).is_ok(),
         Object::Attrs(inode) => verifier.attrs(proven, leaf, *inode, vault).is_ok(),
@@ -138,12 +138,12 @@ type Shown = (Arc<Proven>, pb::ProvenLeaf);
 
 /// All objects of a home with two files, with their proofs.
 async fn shown(session: &Session) -> Vec<(Object, Shown)> {
-    let home = session.own_home().inode;
+    let home = session.metadata.own_home().inode;
     let mut objects =
         vec![Object::Vault(home), Object::Session(session.connection().credentials.certificate())];
     for name in ["one", "two"] {
         let at = path(&format!("/{}/{name}", session.name()));
-        put(session, &at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
+        session.put(&at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
         let found = session.locate(&at, attrs_and_head()).await.unwrap().found.unwrap();
         let inode = found.entry.inode;
         objects.extend([Object::Entry(found.key), Object::Attrs(inode), Object::Head(inode)]);
@@ -246,7 +246,7 @@ async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
     // Another user of the same cluster signs a perfectly good entry, in a home of their own.
     let eve = world.cluster.register("eve").await;
     let theirs = world.cluster.login(&eve, &StateDir::at(world.dir.path().join("eve"))).await;
-    put(&theirs, "/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
+    theirs.put("/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
     let mut kept = None;
     let (send, receive) = std::sync::mpsc::channel();
     *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
@@ -267,7 +267,7 @@ async fn a_session_that_the_user_did_not_open_is_refused() {
     let (world, _, _) = two_files().await;
     // The certificate of the session that wrote the file is answered with another session's.
     let other = world.again("other").await;
-    put(&other, "/ada/three", b"x", &PutOptions::standard()).await.unwrap();
+    other.put("/ada/three", b"x", &PutOptions::standard()).await.unwrap();
     let reader = world.again("reader").await;
     let mut first = None;
     *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
@@ -565,7 +565,7 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     let loaded = file.load().unwrap();
     assert_eq!(loaded.name(), state.name());
     let session = Session::resume_over(world.cluster.clone(), loaded, &state_dir).unwrap();
-    put(&session, "/ada/file", b"x", &PutOptions::standard()).await.unwrap();
+    session.put("/ada/file", b"x", &PutOptions::standard()).await.unwrap();
 
     // Others may read it, or enter; or it is a link.
     let mode = |mode| std::fs::Permissions::from_mode(mode);

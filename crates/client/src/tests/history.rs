@@ -9,7 +9,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::history::past::Moment;
-use crate::history::versions::{How, Which};
+use crate::types::stat::How;
+use crate::history::versions::Which;
 use crate::tree::restore::{SetBack, SetBackMode};
 use crate::types::options::Guards;
 use crate::types::progress::Silent;

@@ -143,7 +143,7 @@ async fn who_was_removed_opens_nothing_new() {
     people.give(ada, "/ada/d", "bob", Role::Writer).await;
     people.give(ada, "/ada/d", "carol", Role::Writer).await;
     let f = path("/ada/d/sub/f");
-    let known = bob.locate(&f, crate::namespace::resolve::attrs_and_head()).await.unwrap();
+    let known = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
     bob.forget_shares();
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
@@ -153,7 +153,7 @@ async fn who_was_removed_opens_nothing_new() {
     write(&carol, "/ada/d/sub/f", b"new").await.unwrap();
     write(&carol, "/ada/d/sub/g", b"new too").await.unwrap();
     assert!(read(ada, "/ada/d/sub/f").await.unwrap() == b"new");
-    let now = carol.locate(&f, crate::namespace::resolve::attrs_and_head()).await.unwrap();
+    let now = carol.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     let (keys, head) = (known.found.unwrap(), now.found.unwrap().head.unwrap());
     let cluster = people.world.cluster.cluster;
     let file = keys.file_keys().unwrap();
@@ -163,7 +163,7 @@ async fn who_was_removed_opens_nothing_new() {
     let old = keys.head.as_ref().unwrap();
     assert!(crate::metadata::inode::open_version_info(&cluster, keys.inode(), file, old).is_ok());
     let g =
-        carol.locate(&path("/ada/d/sub/g"), crate::namespace::resolve::nothing()).await.unwrap();
+        carol.locate(&path("/ada/d/sub/g"), crate::metadata::inode::nothing()).await.unwrap();
     let (g, parent) = (g.found.unwrap(), &known.parent);
     let opened = crate::metadata::inode::child_secret(&cluster, parent, &g.entry);
     assert!(opened.is_err(), "the key of a new file");

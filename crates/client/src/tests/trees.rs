@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::file::upload::plain_attrs;
+use crate::metadata::inode::plain_attrs;
 use crate::local::dir::{LocalDir, Unfinished};
 use crate::local::trash::TRASH;
 use crate::types::error::ClientError;

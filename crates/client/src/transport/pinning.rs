@@ -24,7 +24,7 @@ use crate::local::state_dir::{make_parent, read_if_there};
 use crate::transport::{ChunkRoute, ClusterTransport, GatewayTransport, Transport};
 use crate::types::error::ClientError;
 
-pub use crate::local::state_dir::StateDir;
+use crate::local::state_dir::StateDir;
 
 const FORMAT: u8 = 2;
 /// How many times in a row a server may have more descriptors to tell of; each time it is 64 of them.

@@ -8,12 +8,10 @@ use coffer_service::grpc::probe::{ShownError, distrust};
 use coffer_service::grpc::status::{cause_of, reason_of, status};
 use tonic::{Code, Status};
 
-/// The reason of a failure that stays until somebody does something.
-pub(crate) const NOT_TRUSTED: &str = "NOT_TRUSTED";
-/// The reason where nobody answers.
-pub(crate) const NO_CONNECTION: &str = "NO_CONNECTION";
-/// The server that a failure is about.
-pub(crate) const SERVER: &str = "server";
+use crate::types::error::NOT_TRUSTED;
+use crate::types::error::NO_CONNECTION;
+use crate::types::error::SERVER;
+
 
 /// So many attempts find that a server is not trusted before that is believed: it may be getting another certificate.
 pub(super) const DISTRUSTED_MIN: usize = 4;

@@ -48,34 +48,36 @@ struct Check {
     unanswered: u32,
 }
 
-/// Reads every chunk of the present version of everything at and below a path. What cannot be read is told to `progress`, and
-/// does not keep the rest from being read.
-pub(crate) async fn check(
-    session: &Session,
-    path: &RemotePath,
-    progress: Arc<dyn Progress>,
-) -> Result<TreeReport, ClientError> {
-    let mut check = Check {
-        session: session.clone(),
-        progress,
-        files: Arc::new(Semaphore::new(FILES_IN_FLIGHT)),
-        tasks: JoinSet::new(),
-        report: TreeReport::default(),
-        unanswered: 0,
-    };
-    match session.tree(path).await {
-        Ok(_) => check.below(path).await?,
-        Err(ClientError::NotADirectory { .. }) => {
-            let (found, _) = session.content(path, None).await?;
-            check.begin(found, path.exact()).await?;
+impl Session {
+    /// Reads everything at and below a path back from the storage nodes, and writes nothing. What cannot be read is told to
+    /// `progress` and in the report.
+    pub async fn check(
+        &self,
+        path: &RemotePath,
+        progress: Arc<dyn Progress>,
+    ) -> Result<TreeReport, ClientError> {
+        let mut check = Check {
+            session: self.clone(),
+            progress,
+            files: Arc::new(Semaphore::new(FILES_IN_FLIGHT)),
+            tasks: JoinSet::new(),
+            report: TreeReport::default(),
+            unanswered: 0,
+        };
+        match self.tree(path).await {
+            Ok(_) => check.below(path).await?,
+            Err(ClientError::NotADirectory { .. }) => {
+                let (found, _) = self.content(path, None).await?;
+                check.begin(found, path.exact()).await?;
+            }
+            Err(error) => return Err(error),
         }
-        Err(error) => return Err(error),
+        while let Some(read) = check.tasks.join_next().await {
+            check.count(read.map_err(|_| ClientError::Stopped)?)?;
+        }
+        self.save_marks().await?;
+        Ok(check.report)
     }
-    while let Some(read) = check.tasks.join_next().await {
-        check.count(read.map_err(|_| ClientError::Stopped)?)?;
-    }
-    session.save_marks().await?;
-    Ok(check.report)
 }
 
 impl Check {

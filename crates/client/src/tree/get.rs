@@ -22,7 +22,7 @@ use crate::local::dir::{LocalDir, MODE_MASK, files_in_flight};
 use crate::metadata::inode::{Directory, Found, open_attributes};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::{Place, all_of_a_small_file};
-use crate::peer::published::count_fetched;
+use crate::file::download::count_fetched;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
@@ -83,32 +83,35 @@ pub(crate) enum Done {
 
 type Named = (String, Result<Done, ClientError>);
 
-pub(crate) async fn get_tree(
-    session: &Session,
-    remote: &RemotePath,
-    local: &Path,
-    options: &GetOptions,
-    progress: Arc<dyn Progress>,
-) -> Result<TreeReport, ClientError> {
-    if options.version.is_some() {
-        return Err(ClientError::Unsupported { what: "a version of a directory".to_owned() });
-    }
-    let path = local.to_owned();
-    let make = move |gets_mode| {
-        let dir = Arc::new(LocalDir::make(&path, gets_mode)?);
-        let folds_case = dir.folds_case()?;
-        Ok((dir, folds_case))
-    };
-    // What moves meanwhile is found where it was.
-    let still = session.snapshot(remote).await?;
-    let report = still.get_tree_into(remote, make, options, progress).await?;
-    if report.failed == 0 {
-        count_fetched(session, remote).await?;
-    }
-    Ok(report)
-}
-
 impl Session {
+    /// Gets a remote directory with everything in it into a local one, which is made where it is
+    /// missing. Modes, times and symbolic links are kept. What cannot be fetched is reported, and the
+    /// rest goes on. Where the local file system takes two names for one, the first that comes has it.
+    pub async fn get_tree(
+        &self,
+        remote: &RemotePath,
+        local: &Path,
+        options: &GetOptions,
+        progress: Arc<dyn Progress>,
+    ) -> Result<TreeReport, ClientError> {
+        if options.version.is_some() {
+            return Err(ClientError::Unsupported { what: "a version of a directory".to_owned() });
+        }
+        let path = local.to_owned();
+        let make = move |gets_mode| {
+            let dir = Arc::new(LocalDir::make(&path, gets_mode)?);
+            let folds_case = dir.folds_case()?;
+            Ok((dir, folds_case))
+        };
+        // What moves meanwhile is found where it was.
+        let still = self.snapshot(remote).await?;
+        let report = still.get_tree_into(remote, make, options, progress).await?;
+        if report.failed == 0 {
+            count_fetched(self, remote).await?;
+        }
+        Ok(report)
+    }
+
     /// As [`Self::get_tree`], into the directory that `make` gives, with whether it folds case. `make` hears whether the
     /// directory gets a mode at the end.
     pub(crate) async fn get_tree_into(
@@ -163,7 +166,7 @@ impl Session {
         &self,
         path: &RemotePath,
     ) -> Result<(Arc<Directory>, Option<(u32, i64)>), ClientError> {
-        match self.place(path, crate::namespace::resolve::attrs_and_head()).await? {
+        match self.place(path, crate::metadata::inode::attrs_and_head()).await? {
             Place::Top => Err(ClientError::Invalid {
                 what: "`/` itself cannot be fetched; name a home".to_owned(),
             }),
@@ -191,7 +194,65 @@ impl Session {
         let attrs = open_attributes(&self.connection().cluster, found.inode(), key, attrs)?;
         Ok(Some((attrs.mode.bits(), attrs.mtime_ns)))
     }
+
+    /// Whether a file with the length, time and mode of a remote one is there already.
+    async fn is_fetched(
+        &self,
+        found: &Found,
+        dir: &Arc<LocalDir>,
+        name: &OsStr,
+    ) -> Result<Option<Done>, ClientError> {
+        let (theirs, dir, name) = (self.metadata.describe(found)?, Arc::clone(dir), name.to_owned());
+        let ours = blocking(move || dir.look(&name)).await?;
+        let is_same = ours.is_some_and(|ours| {
+            ours.kind == theirs.kind
+                && ours.length == theirs.length
+                && ours.mtime_ns == theirs.mtime_ns
+                && ours.target == theirs.target
+                && (ours.kind == Kind::Symlink || ours.mode == theirs.mode & MODE_MASK)
+        });
+        let done = match theirs.kind {
+            Kind::Symlink => Done::Symlink,
+            _ => Done::File { bytes: theirs.length },
+        };
+        Ok(is_same.then_some(done))
+    }
+
+    /// Fetches one file or symlink into an open directory, under a name there.
+    pub(crate) async fn fetch_into(
+        &self,
+        found: &Found,
+        (dir, name): (&Arc<LocalDir>, &OsStr),
+        shown: &str,
+        overwrite: bool,
+        progress: &dyn Progress,
+    ) -> Result<Done, ClientError> {
+        let content = Content::current(self, found, shown)?;
+        progress.found(1, content.length);
+        let name = name.to_owned();
+        match found.kind() {
+            Kind::File => {
+                let name = Path::new(&name);
+                let bytes = self.fetch_to(found, content, dir, name, overwrite, progress).await?;
+                Ok(Done::File { bytes })
+            }
+            Kind::Symlink => {
+                let target = content.inline.as_ref().map(|target| target.to_vec());
+                let target = target.filter(|target| !target.is_empty() && !target.contains(&0));
+                let target =
+                    target.ok_or_else(|| ClientError::tampered("a symlink without a target"))?;
+                let (dir, mtime_ns) = (Arc::clone(dir), content.mtime_ns);
+                blocking(move || {
+                    dir.symlink(&name, OsStr::from_bytes(&target), mtime_ns, overwrite)
+                })
+                .await?;
+                Ok(Done::Symlink)
+            }
+            _ => Err(ClientError::Unsupported { what: "a pipe or device".to_owned() }),
+        }
+    }
 }
+
 
 impl Frame {
     fn new(directory: Arc<Directory>, shown: String, into: Arc<Filling>, folds_case: bool) -> Self {
@@ -350,61 +411,3 @@ pub(crate) async fn close(filling: Arc<Filling>) -> Result<(), ClientError> {
     .await
 }
 
-impl Session {
-    /// Whether a file with the length, time and mode of a remote one is there already.
-    async fn is_fetched(
-        &self,
-        found: &Found,
-        dir: &Arc<LocalDir>,
-        name: &OsStr,
-    ) -> Result<Option<Done>, ClientError> {
-        let (theirs, dir, name) = (self.describe(found)?, Arc::clone(dir), name.to_owned());
-        let ours = blocking(move || dir.look(&name)).await?;
-        let is_same = ours.is_some_and(|ours| {
-            ours.kind == theirs.kind
-                && ours.length == theirs.length
-                && ours.mtime_ns == theirs.mtime_ns
-                && ours.target == theirs.target
-                && (ours.kind == Kind::Symlink || ours.mode == theirs.mode & MODE_MASK)
-        });
-        let done = match theirs.kind {
-            Kind::Symlink => Done::Symlink,
-            _ => Done::File { bytes: theirs.length },
-        };
-        Ok(is_same.then_some(done))
-    }
-
-    /// Fetches one file or symlink into an open directory, under a name there.
-    pub(crate) async fn fetch_into(
-        &self,
-        found: &Found,
-        (dir, name): (&Arc<LocalDir>, &OsStr),
-        shown: &str,
-        overwrite: bool,
-        progress: &dyn Progress,
-    ) -> Result<Done, ClientError> {
-        let content = Content::current(self, found, shown)?;
-        progress.found(1, content.length);
-        let name = name.to_owned();
-        match found.kind() {
-            Kind::File => {
-                let name = Path::new(&name);
-                let bytes = self.fetch_to(found, content, dir, name, overwrite, progress).await?;
-                Ok(Done::File { bytes })
-            }
-            Kind::Symlink => {
-                let target = content.inline.as_ref().map(|target| target.to_vec());
-                let target = target.filter(|target| !target.is_empty() && !target.contains(&0));
-                let target =
-                    target.ok_or_else(|| ClientError::tampered("a symlink without a target"))?;
-                let (dir, mtime_ns) = (Arc::clone(dir), content.mtime_ns);
-                blocking(move || {
-                    dir.symlink(&name, OsStr::from_bytes(&target), mtime_ns, overwrite)
-                })
-                .await?;
-                Ok(Done::Symlink)
-            }
-            _ => Err(ClientError::Unsupported { what: "a pipe or device".to_owned() }),
-        }
-    }
-}

@@ -23,13 +23,15 @@ use tokio::task::JoinSet;
 
 use crate::file::input::Source;
 use crate::file::upload::{Committed, NewContent, Target, blocking, mtime_ns, remote_path};
-use crate::local::dir::{files_in_flight, is_spare};
+use crate::local::dir::files_in_flight;
+use crate::types::filter::is_spare;
 use crate::local::trash::TRASH;
 use crate::local::xattrs;
 use crate::metadata::inode::{Directory, Found, open_attributes};
-use crate::namespace::resolve::{Place, attrs_and_head};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
-use crate::tree::sync::below;
+use crate::types::filter::below;
 use crate::types::error::ClientError;
 use crate::types::filter::Selection;
 use crate::types::options::PutTreeOptions;
@@ -84,63 +86,65 @@ pub(crate) enum Done {
 /// A name and what became of it.
 type Named = (String, Result<Done, ClientError>);
 
-pub(crate) async fn put_tree(
-    session: &Session,
-    local: &Path,
-    remote: &RemotePath,
-    options: &PutTreeOptions,
-    progress: Arc<dyn Progress>,
-) -> Result<TreeReport, ClientError> {
-    let found = fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
-    if !found.is_dir() {
-        return Err(ClientError::NotADirectory { what: local.display().to_string() });
-    }
-    let (root, fresh) = session.tree_root(remote).await?;
-    let job = Arc::new(Job::new(session, options, progress));
-    let mut walk = Walk {
-        job,
-        selection: options.selection.clone(),
-        device: found.dev(),
-        report: TreeReport::default(),
-        tasks: JoinSet::new(),
-        fatal: None,
-    };
-    if remote.names().is_empty() {
-        // The home keeps its own mode and time.
-    } else {
-        walk.set_directory(remote, &found).await?;
-    }
-    let mut frames = vec![Frame {
-        path: local.to_owned(),
-        shown: remote.exact(),
-        below: String::new(),
-        remote: root,
-        fresh,
-        names: None,
-    }];
-    while let Some(mut frame) = frames.pop() {
-        let names = match walk.next_names(&mut frame).await {
-            Ok(names) => names,
-            Err(error) => {
-                walk.fail(frame.shown, error);
+impl Session {
+    /// Puts the content of a local directory into a remote one, which is made where it is missing.
+    /// Modes, times and symbolic links are kept. What cannot be put is reported, and the rest goes on.
+    pub async fn put_tree(
+        &self,
+        local: &Path,
+        remote: &RemotePath,
+        options: &PutTreeOptions,
+        progress: Arc<dyn Progress>,
+    ) -> Result<TreeReport, ClientError> {
+        let found = fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
+        if !found.is_dir() {
+            return Err(ClientError::NotADirectory { what: local.display().to_string() });
+        }
+        let (root, fresh) = self.tree_root(remote).await?;
+        let job = Arc::new(Job::new(self, options, progress));
+        let mut walk = Walk {
+            job,
+            selection: options.selection.clone(),
+            device: found.dev(),
+            report: TreeReport::default(),
+            tasks: JoinSet::new(),
+            fatal: None,
+        };
+        if remote.names().is_empty() {
+            // The home keeps its own mode and time.
+        } else {
+            walk.set_directory(remote, &found).await?;
+        }
+        let mut frames = vec![Frame {
+            path: local.to_owned(),
+            shown: remote.exact(),
+            below: String::new(),
+            remote: root,
+            fresh,
+            names: None,
+        }];
+        while let Some(mut frame) = frames.pop() {
+            let names = match walk.next_names(&mut frame).await {
+                Ok(names) => names,
+                Err(error) => {
+                    walk.fail(frame.shown, error);
+                    continue;
+                }
+            };
+            if names.is_empty() {
                 continue;
             }
-        };
-        if names.is_empty() {
-            continue;
+            let below = walk.put_names(&frame, names).await;
+            // The directory itself comes back when those below it are done.
+            frames.push(frame);
+            frames.extend(below?);
         }
-        let below = walk.put_names(&frame, names).await;
-        // The directory itself comes back when those below it are done.
-        frames.push(frame);
-        frames.extend(below?);
+        walk.finish().await?;
+        self.save_marks().await?;
+        let transfer = walk.job.tally.transfer();
+        Ok(TreeReport { transfer, ..walk.report })
     }
-    walk.finish().await?;
-    session.save_marks().await?;
-    let transfer = walk.job.tally.transfer();
-    Ok(TreeReport { transfer, ..walk.report })
-}
 
-impl Session {
     /// The directory a tree goes to, and whether it is new.
     pub(crate) async fn tree_root(
         &self,
@@ -156,6 +160,7 @@ impl Session {
         }
     }
 }
+
 
 /// A walk over a local tree.
 struct Walk {
@@ -200,7 +205,7 @@ impl Walk {
             vec![None; names.len()]
         } else {
             let asked: Vec<FileName> = names.iter().map(|local| local.name.clone()).collect();
-            self.job.session.look_up_all(&frame.remote, &asked).await?
+            self.job.session.metadata.look_up_all(&frame.remote, &asked).await?
         };
         let mut deeper = Vec::new();
         for (local, existing) in names.into_iter().zip(existing) {
@@ -286,7 +291,7 @@ impl Walk {
         let (directory, op) = session.new_directory(&frame.remote, &local.name, former, mode, time);
         // In a directory that this walk has made nobody else makes anything: there is nothing to wait
         // for, only to be ahead of what lies below.
-        let pending = session.changes()?.hand_in(op).await?;
+        let pending = session.metadata.changes()?.hand_in(op).await?;
         let what = shown.to_owned();
         if frame.fresh {
             let job = Arc::clone(&self.job);
@@ -310,7 +315,7 @@ impl Walk {
                 Ok((directory, true))
             }
             Err(Rejection::Conflict { .. }) => {
-                let found = session.look_up(&frame.remote, &local.name).await?;
+                let found = session.metadata.look_up(&frame.remote, &local.name).await?;
                 let found = found.filter(Found::is_live);
                 let found = found.ok_or(ClientError::Conflict { what: shown.to_owned() })?;
                 let directory = found.directory().cloned();
@@ -503,7 +508,7 @@ impl Job {
         if found.kind() != Kind::File || !local.found.is_file() {
             return Ok(false);
         }
-        let stat = self.session.describe(found)?;
+        let stat = self.session.metadata.describe(found)?;
         Ok(stat.length == local.found.len()
             && stat.mtime_ns == mtime_ns(&local.found)
             && stat.mode == Mode::from_bits(local.found.mode()).bits())

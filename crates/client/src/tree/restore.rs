@@ -15,11 +15,11 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
-use crate::history::past::{Moment, as_of};
+use crate::history::past::Moment;
 use crate::metadata::inode::{Directory, Found};
 use crate::namespace::relink::AccessEffect;
 use crate::session::Session;
-use crate::tree::sync::{Difference, Step};
+use crate::types::progress::{Difference, Step};
 use crate::types::error::ClientError;
 use crate::types::progress::{FAILURES_MAX, Progress};
 
@@ -102,30 +102,33 @@ struct Tally {
     is_incomplete: bool,
 }
 
-pub(crate) async fn restore_tree(
-    session: &Session,
-    path: &RemotePath,
-    moment: Moment,
-    mode: SetBackMode,
-    progress: Arc<dyn Progress>,
-) -> Result<SetBack, ClientError> {
-    let then = as_of(session, moment).await?;
-    let before = as_of(session, Moment::Revision(u64::MAX)).await?.at();
-    let now = session.at_revision(match mode {
-        SetBackMode::ApplyPreviewed(revision) => revision.min(before),
-        SetBackMode::Preview | SetBackMode::Apply => before,
-    });
-    let report = SetBack { revision: before, ..SetBack::default() };
-    let mut tally =
-        Tally { root: path.clone(), progress, report, kept: HashSet::new(), is_incomplete: false };
-    let mut plan = Box::pin(compare::compare(&then, &now, &mut tally)).await?;
-    plan.missing.sort_by_key(|item| item.path.names().len());
-    match mode {
-        SetBackMode::Preview => preview(&plan, &mut tally),
-        _ => Box::pin(execute(session, &plan, &mut tally)).await?,
+impl Session {
+    /// Sets a directory back to how it was, with everything below it; or only tells what that would change.
+    pub async fn restore_tree(
+        &self,
+        path: &RemotePath,
+        moment: Moment,
+        mode: SetBackMode,
+        progress: Arc<dyn Progress>,
+    ) -> Result<SetBack, ClientError> {
+        let then = self.as_of(moment).await?;
+        let before = self.as_of(Moment::Revision(u64::MAX)).await?.at();
+        let now = self.at_revision(match mode {
+            SetBackMode::ApplyPreviewed(revision) => revision.min(before),
+            SetBackMode::Preview | SetBackMode::Apply => before,
+        });
+        let report = SetBack { revision: before, ..SetBack::default() };
+        let mut tally =
+            Tally { root: path.clone(), progress, report, kept: HashSet::new(), is_incomplete: false };
+        let mut plan = Box::pin(compare::compare(&then, &now, &mut tally)).await?;
+        plan.missing.sort_by_key(|item| item.path.names().len());
+        match mode {
+            SetBackMode::Preview => preview(&plan, &mut tally),
+            _ => Box::pin(execute(self, &plan, &mut tally)).await?,
+        }
+        self.save_marks().await?;
+        Ok(tally.report)
     }
-    session.save_marks().await?;
-    Ok(tally.report)
 }
 
 fn preview(plan: &Plan, tally: &mut Tally) {

@@ -19,10 +19,13 @@ use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
 use crate::local::dir::files_in_flight;
 use crate::metadata::inode::Found;
-use crate::session::{Session, Stat};
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 use crate::types::options::SyncOptions;
 use crate::types::progress::{FAILURES_MAX, Progress};
+use crate::types::progress::Step;
+use crate::types::progress::Difference;
 
 pub(crate) mod removals;
 mod to_local;
@@ -42,31 +45,7 @@ pub const EMPTIED_MAX: usize = 20;
 /// Files whose content is compared at a time.
 const COMPARED_AT_ONCE: usize = 8;
 
-/// What is done about a difference.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Step {
-    /// The target lacks it.
-    Add,
-    /// The target has another one; what differs.
-    Change(&'static str),
-    /// Only the target has it.
-    Delete,
-}
 
-/// One name that differs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// What is to be done.
-    pub step: Step,
-    /// Where, below the root of both trees; `.` is the root itself.
-    pub path: String,
-    /// What it is.
-    pub kind: Kind,
-    /// Bytes of content that are to be moved.
-    pub bytes: u64,
-    /// Whether what the target has was changed later.
-    pub is_newer: bool,
-}
 
 /// A directory of the target that loses more than half of its names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -183,35 +162,33 @@ fn not_shared() -> ClientError {
     ClientError::Denied { what: "it is not shared with you".to_owned() }
 }
 
-/// A path below the root.
-pub(crate) fn below(above: &str, name: &str) -> String {
-    if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
-}
-
-pub(crate) async fn sync_to_remote(
-    session: &Session,
-    local: &Path,
-    remote: &RemotePath,
-    options: &SyncOptions,
-    progress: Arc<dyn Progress>,
-) -> Result<SyncReport, ClientError> {
-    let pass = Pass::new(session, options, progress);
-    to_remote::run(pass, local, remote).await
-}
-
-pub(crate) async fn sync_to_local(
-    session: &Session,
-    remote: &RemotePath,
-    local: &Path,
-    options: &SyncOptions,
-    progress: Arc<dyn Progress>,
-) -> Result<SyncReport, ClientError> {
-    // What moves meanwhile is found where it was.
-    let pass = Pass::new(&session.snapshot(remote).await?, options, progress);
-    to_local::run(pass, remote, local).await
-}
 
 impl Session {
+    /// Makes a remote directory like a local one.
+    pub async fn sync_to_remote(
+        &self,
+        local: &Path,
+        remote: &RemotePath,
+        options: &SyncOptions,
+        progress: Arc<dyn Progress>,
+    ) -> Result<SyncReport, ClientError> {
+        let pass = Pass::new(self, options, progress);
+        to_remote::run(pass, local, remote).await
+    }
+
+    /// Makes a local directory like a remote one.
+    pub async fn sync_to_local(
+        &self,
+        remote: &RemotePath,
+        local: &Path,
+        options: &SyncOptions,
+        progress: Arc<dyn Progress>,
+    ) -> Result<SyncReport, ClientError> {
+        // What moves meanwhile is found where it was.
+        let pass = Pass::new(&self.snapshot(remote).await?, options, progress);
+        to_local::run(pass, remote, local).await
+    }
+
     /// Whether a remote file has the content of a local one. Both are read up to the first difference.
     async fn has_content_of(
         &self,
@@ -237,6 +214,8 @@ impl Session {
         Ok(true)
     }
 }
+
+
 
 type Finished = (Difference, Result<(), ClientError>);
 

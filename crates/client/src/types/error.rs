@@ -17,10 +17,9 @@ use coffer_model::text::one_line;
 use coffer_service::grpc::status::{Reason, is_retryable, reason_of};
 use tonic::{Code, Status};
 
-use crate::local::dir::is_spare;
-use crate::transport::{NO_CONNECTION, NOT_TRUSTED, SERVER};
+use crate::types::filter::is_spare;
 use crate::types::proxy::explained;
-use crate::util::clock;
+use crate::types::clock;
 
 /// The reason of a status that carries a [`BundleRejection`].
 const BUNDLE_REJECTED: &str = "BUNDLE_REJECTED";
@@ -544,6 +543,17 @@ impl From<CryptoError> for ClientError {
         }
     }
 }
+
+
+/// The reason of a failure that stays until somebody does something.
+pub(crate) const NOT_TRUSTED: &str = "NOT_TRUSTED";
+
+/// The reason where nobody answers.
+pub(crate) const NO_CONNECTION: &str = "NO_CONNECTION";
+
+/// The server that a failure is about.
+pub(crate) const SERVER: &str = "server";
+
 
 #[cfg(test)]
 mod tests {

@@ -2,10 +2,10 @@
 
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
+use std::ffi::OsStr;
 
 use glob::{MatchOptions, Pattern};
 
-use crate::tree::sync::below;
 use crate::types::error::ClientError;
 
 /// A star does not reach over a slash; two do.
@@ -66,6 +66,26 @@ impl Selection {
         !self.one_file_system || directory.dev() == top
     }
 }
+
+
+/// A path below the root.
+pub(crate) fn below(above: &str, name: &str) -> String {
+    if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
+}
+
+
+
+const SPARE_PREFIX: &str = ".coffer-";
+
+const SPARE_SUFFIX: &str = ".part";
+
+/// Whether a name is one of those that unfinished files have here.
+pub(crate) fn is_spare(name: &OsStr) -> bool {
+    name.to_str()
+        .and_then(|name| name.strip_prefix(SPARE_PREFIX)?.strip_suffix(SPARE_SUFFIX))
+        .is_some_and(|middle| middle.len() == 16 && middle.bytes().all(|c| c.is_ascii_hexdigit()))
+}
+
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]

@@ -2,7 +2,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use crate::tree::sync::Difference;
+use coffer_model::object::Kind;
+
 use crate::types::error::ClientError;
 
 /// Listens to the progress of an operation. Called from several threads; must be quick.
@@ -151,3 +152,31 @@ impl Tally {
         }
     }
 }
+
+/// What is done about a difference.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The target lacks it.
+    Add,
+    /// The target has another one; what differs.
+    Change(&'static str),
+    /// Only the target has it.
+    Delete,
+}
+
+/// One name that differs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// What is to be done.
+    pub step: Step,
+    /// Where, below the root of both trees; `.` is the root itself.
+    pub path: String,
+    /// What it is.
+    pub kind: Kind,
+    /// Bytes of content that are to be moved.
+    pub bytes: u64,
+    /// Whether what the target has was changed later.
+    pub is_newer: bool,
+}
+
+

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result};
 use coffer_client::Session;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use serde_json::json;
 
 use crate::context::Console;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_client::{Engine, OpenSessions};
 use serde_json::json;
 

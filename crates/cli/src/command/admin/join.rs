@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
 use coffer_client::Administration;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_join::token::JoinToken;
 use coffer_model::descriptor::ReplacementPolicy;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_authority::ADMINISTRATOR;
-use coffer_client::transport::pinning::{Authority, Endpoint, StateDir};
+use coffer_client::{Authority, Endpoint, StateDir};
 use coffer_client::{AccountOptions, Administration, ClientError, Engine, PutOptions, Session};
 use coffer_join::token::JoinToken;
 use coffer_model::name::{RemotePath, UserName};

@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use coffer_client::Engine;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use serde_json::json;
 
 use crate::context::Console;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::types::progress::Transfer;
+use coffer_client::Transfer;
 use coffer_client::{ClientError, PutOptions, PutTreeOptions, Session, WriteOptions};
 use coffer_model::chunk::ChunkClass;
 use coffer_model::name::{FileName, RemotePath};

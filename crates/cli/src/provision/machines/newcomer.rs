@@ -5,7 +5,7 @@ use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_client::Administration;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_model::encoding::encode;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};

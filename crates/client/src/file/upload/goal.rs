@@ -12,7 +12,8 @@ use coffer_model::id::{ClusterId, InodeId};
 use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf, Kind, LeafHash};
 use coffer_model::op::{Change, HeadChange, Op};
 
-use super::{FILE_MODE, NewContent, Target, Uploaded, plain_attrs};
+use super::{FILE_MODE, NewContent, Target, Uploaded};
+use crate::metadata::inode::plain_attrs;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{
     FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, seal_attributes, seal_entry,

@@ -6,7 +6,7 @@ use coffer_model::id::{RequestId, WriteId};
 use coffer_model::name::RemotePath;
 
 use super::Committed;
-use crate::history::past::{Moment, as_of};
+use crate::history::past::Moment;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -35,7 +35,7 @@ impl NamedRequest {
         path: &str,
     ) -> Result<Option<Committed>, ClientError> {
         while let Some(id) = self.id() {
-            let answer = match session.outcomes_of(id).await {
+            let answer = match session.metadata.outcomes_of(id).await {
                 // A cluster of a release that does not remember.
                 Err(ClientError::OtherRelease) => {
                     self.name = None;
@@ -56,6 +56,6 @@ impl NamedRequest {
 /// What the put made: what the path held right after it.
 async fn held(session: &Session, path: &str, revision: u64) -> Result<Committed, ClientError> {
     let path: RemotePath = path.parse().map_err(|why| ClientError::invalid_name(path, why))?;
-    let stat = as_of(session, Moment::Revision(revision)).await?.stat(&path).await?;
+    let stat = session.as_of(Moment::Revision(revision)).await?.stat(&path).await?;
     Ok(Committed { version: stat.version, length: stat.length, etag: stat.etag })
 }

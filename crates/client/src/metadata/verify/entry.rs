@@ -19,8 +19,8 @@ use crate::metadata::connection::Connection;
 use crate::metadata::inode::{
     Directory, FIRST_KEY, Found, Keys, Opened, Secret, child_secret, keys_of, open_name,
 };
-use crate::namespace::resolve::{attrs_and_head, nothing};
-use crate::session::Session;
+use crate::metadata::inode::{attrs_and_head, nothing};
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// Far above any real count, and low enough that sums of version numbers cannot overflow.
@@ -39,7 +39,7 @@ pub(super) struct Context<'a> {
     pub(super) past: Option<u64>,
 }
 
-impl Session {
+impl Metadata {
     /// Looks a name up in a directory.
     pub(crate) async fn look_up(
         &self,

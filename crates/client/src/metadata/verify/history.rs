@@ -15,11 +15,11 @@ use super::entry::{Context, withheld_key};
 use super::proofs::Proven;
 use super::query::Reading;
 use super::{Checked, Vault, ensure, id_bytes, inode_id, wrong_answer};
-use crate::history::trash::TrashItem;
-use crate::history::versions::{Gone, How, PERIODS_MAX};
+use crate::types::stat::TrashItem;
+use crate::types::stat::{Gone, How};
 use crate::metadata::inode::{Directory, Found, Secret};
-use crate::namespace::resolve::nothing;
-use crate::session::Session;
+use crate::metadata::inode::nothing;
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// A period for which a name held one file or directory.
@@ -44,7 +44,7 @@ pub(crate) struct Revisions {
 /// Where a listing of the trash continues: the time and inode of its last row.
 type TrashCursor = (u64, InodeId);
 
-impl Session {
+impl Metadata {
     pub(crate) async fn revisions_at(&self, time_ms: u64) -> Result<Revisions, ClientError> {
         let mut reading = self.questions().ask(Query::Moment(pb::MomentQuery { time_ms })).await?;
         let Some(Answer::Moment(answer)) = reading.answers.pop() else {
@@ -280,6 +280,24 @@ impl Session {
         let how = if how == How::Replaced { how } else { How::Removed };
         Ok(Some(TrashItem { path: traced.path, stat, how, deleted: at, by, kept_until, revision }))
     }
+
+    /// The newest version of a file that existed at a revision, by its own number.
+    pub(crate) async fn newest_version(
+        &self,
+        inode: InodeId,
+        vault: &Vault,
+        revision: u64,
+    ) -> Result<Option<u64>, ClientError> {
+        let mut token = String::new();
+        loop {
+            let (heads, next) =
+                self.heads(inode, vault, Some(revision), (VERSIONS_PAGE, token)).await?;
+            if !heads.is_empty() || next.is_empty() {
+                return Ok(heads.first().map(|(head, _)| head.leaf.version));
+            }
+            token = next;
+        }
+    }
 }
 
 /// Whether the rows of a page are in order between its two cursors: newest first, then by inode.
@@ -290,3 +308,11 @@ fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashC
     let next = next.filter(|next| rows.clone().next_back() != Some(*next));
     start.into_iter().chain(rows).chain(next).map(order).is_sorted_by(|one, other| one < other)
 }
+
+/// The most times that are looked at for one path; what is older is found by its moment.
+pub(crate) const PERIODS_MAX: usize = 10_000;
+
+/// Versions asked for at a time.
+pub(crate) const VERSIONS_PAGE: u32 = 500;
+
+

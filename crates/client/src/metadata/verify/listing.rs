@@ -11,7 +11,7 @@ use tonic::Status;
 
 use super::id_bytes;
 use crate::metadata::inode::{Directory, Found};
-use crate::session::Session;
+use crate::metadata::Metadata;
 use crate::types::error::{ClientError, is_snapshot_gone};
 
 /// How often a listing restarts because its snapshot is gone.
@@ -119,10 +119,10 @@ impl Listing {
     /// those who need every name once, and no single snapshot.
     pub(crate) async fn next_page_of_any(
         &mut self,
-        session: &Session,
+        metadata: &Metadata,
     ) -> Result<Option<Vec<Found>>, ClientError> {
         for _ in 0..LIST_ATTEMPTS {
-            match self.next_page(session).await {
+            match self.next_page(metadata).await {
                 Err(ListStop::SnapshotGone) => {
                     let given = self.given.max(self.last);
                     self.begin_anew();
@@ -143,17 +143,17 @@ impl Listing {
     /// The next page; none at the end.
     pub(crate) async fn next_page(
         &mut self,
-        session: &Session,
+        metadata: &Metadata,
     ) -> Result<Option<Vec<Found>>, ListStop> {
-        let Some(answer) = self.next_answer(session).await? else { return Ok(None) };
-        let connection = session.connection();
+        let Some(answer) = self.next_answer(metadata).await? else { return Ok(None) };
+        let connection = metadata.connection();
         let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
         proven.check_before(answer.revision)?;
         connection.admit_authors(&proven.ops).await?;
-        let context = session.context(&proven, answer.revision, self.want);
+        let context = metadata.context(&proven, answer.revision, self.want);
         let mut page = Vec::with_capacity(answer.entries.len());
         for entry in answer.entries {
-            let found = session.open_entry(&mut self.directory, &entry, context).await?;
+            let found = metadata.open_entry(&mut self.directory, &entry, context).await?;
             if self.last.is_some_and(|last| found.key.tag <= last) {
                 return Err(ClientError::tampered("a listing out of order").into());
             }
@@ -171,9 +171,9 @@ impl Listing {
     /// Which names have which leaves, and at which revision; no digests if the server does not give them.
     pub(crate) async fn next_digests(
         &mut self,
-        session: &Session,
+        metadata: &Metadata,
     ) -> Result<Option<(Option<Vec<(NameTag, Bytes)>>, u64)>, ListStop> {
-        let Some(answer) = self.next_answer(session).await? else { return Ok(None) };
+        let Some(answer) = self.next_answer(metadata).await? else { return Ok(None) };
         if !answer.entries.is_empty() {
             return Ok(Some((None, answer.revision)));
         }
@@ -193,12 +193,12 @@ impl Listing {
     /// The next answer, which is of the revision of the first; none at the end.
     async fn next_answer(
         &mut self,
-        session: &Session,
+        metadata: &Metadata,
     ) -> Result<Option<pb::ListResponse>, ListStop> {
         if self.ended {
             return Ok(None);
         }
-        let connection = session.connection();
+        let connection = metadata.connection();
         // Later pages are of the revision of the first, whatever was seen meanwhile.
         let min_revision = self.revision.unwrap_or_else(|| connection.seen.revision());
         let answered = match self.ahead.take() {
@@ -206,7 +206,7 @@ impl Listing {
             None => {
                 connection
                     .transport
-                    .list(&connection.credentials, self.request(session.at(), min_revision))
+                    .list(&connection.credentials, self.request(metadata.at(), min_revision))
                     .await
             }
         };
@@ -215,7 +215,7 @@ impl Listing {
             Err(status) if is_snapshot_gone(&status) => return Err(ListStop::SnapshotGone),
             Err(status) => return Err(ClientError::of_status(&status).into()),
         };
-        if answer.at != session.at() {
+        if answer.at != metadata.at() {
             return Err(ClientError::OtherRelease.into());
         }
         match self.revision {
@@ -232,7 +232,7 @@ impl Listing {
         self.ended = self.page_token.is_empty();
         if self.looks_ahead && !self.ended {
             let (connection, request) =
-                (Arc::clone(connection), self.request(session.at(), answer.revision));
+                (Arc::clone(connection), self.request(metadata.at(), answer.revision));
             self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(async move {
                 connection.transport.list(&connection.credentials, request).await
             })));

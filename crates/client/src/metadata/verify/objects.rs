@@ -14,7 +14,7 @@ use coffer_proto::v1::query::Query;
 
 use super::query::object_query;
 use super::{Checked, Vault, Verifier, ensure, id_bytes, wrong_answer};
-use crate::session::Session;
+use crate::metadata::Metadata;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
 
@@ -24,7 +24,7 @@ pub(crate) struct Pages {
     pub(crate) ticket: Bytes,
 }
 
-impl Session {
+impl Metadata {
     /// The current attributes of an inode in `vault`.
     pub(crate) async fn attrs_of(
         &self,
@@ -64,11 +64,11 @@ impl Session {
     /// The pages of a range of slots of a verified version.
     pub(crate) async fn pages(
         &self,
-        content: &crate::file::reader::Content,
+        (inode, version): (InodeId, u64),
         from_slot: u64,
         to_slot: u64,
     ) -> Result<Pages, ClientError> {
-        let (inode, version) = (id_bytes(content.inode), content.head.version);
+        let inode = id_bytes(inode);
         let query = Query::Content(pb::ContentQuery { inode, version, from_slot, to_slot });
         match self.questions().ask(query).await?.answers.pop() {
             Some(Answer::Content(pb::ContentAnswer { pages, ticket, .. })) => {

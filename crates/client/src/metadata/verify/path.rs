@@ -14,8 +14,8 @@ use super::entry::{Context, may_be_outdated, withheld_key};
 use super::query::Reading;
 use super::{Vault, ensure, id_bytes, inode_id, wrong_answer};
 use crate::metadata::inode::{Directory, Found, Keys, Secret};
-use crate::namespace::resolve::{attrs_and_head, join, nothing};
-use crate::session::Session;
+use crate::metadata::inode::{attrs_and_head, join, nothing};
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// Where an inode is now, or was when it was removed, with its current keys.
@@ -43,7 +43,7 @@ pub(crate) struct Current {
     pub(crate) live_in: Option<Vec<InodeId>>,
 }
 
-impl Session {
+impl Metadata {
     /// Finds an inode in the present tree or its trash.
     pub(crate) async fn trace(&self, inode: InodeId) -> Result<Traced, ClientError> {
         let mut reading =

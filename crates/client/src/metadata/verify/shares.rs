@@ -17,7 +17,7 @@ use super::query::Reading;
 use super::vault::Reached;
 use super::{Principal, Vault, ensure, inode_id, wrong_answer};
 use crate::metadata::inode::{Secret, keys_of};
-use crate::session::Session;
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// Pages of up to 256 shares.
@@ -47,7 +47,7 @@ pub(crate) struct ShareList {
     pub(crate) failures: Vec<(Option<UserName>, ClientError)>,
 }
 
-impl Session {
+impl Metadata {
     /// The shares that list `listed`. Of another user's, the server gives those that this user administers.
     pub(crate) async fn shares_listing(
         &self,

@@ -10,12 +10,13 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{GroupLeaf, Role};
 use coffer_model::op::{Change, Op};
 
-use crate::account::{HOME_MODE, now_ns};
+use crate::metadata::inode::HOME_MODE;
+use crate::types::clock::now_ns;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{FIRST_KEY, Keys, seal_attributes};
 use crate::namespace::acl::rotate::deferred;
 use crate::namespace::acl::sharing::{AccessChange, Draft, SharedItem, StoredPath};
-use crate::namespace::resolve::nothing;
+use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -56,154 +57,164 @@ pub enum GroupChange {
     },
 }
 
-pub(crate) async fn create_group(
-    session: &Session,
-    name: &UserName,
-    invite: Option<Vec<u8>>,
-) -> Result<(), ClientError> {
-    let founder = session.principal_by_id(session.principal()).await?;
-    let (group, home, secret) = (principal_id(), inode_id(), DirectorySecret::generate());
-    let key = ObjectKey::Directory(&secret);
-    let member = Member {
-        principal: founder.id,
-        identity: founder.identity,
-        role: Role::Admin,
-        until: None,
-    };
-    let (path, members) = (RemotePath::of_home(name.clone()), &[member]);
-    let draft = Draft {
-        previous: None,
-        vault: home,
-        home,
-        owner: group,
-        key: (FIRST_KEY, key),
-        rotates: false,
-        members,
-        restricted: false,
-        enclosing: None,
-        path: StoredPath::New(&path),
-    };
-    let (vault, mut blobs) = session.encrypt_record(draft).await?;
-    let attrs =
-        Attrs { mode: Mode::from_bits(HOME_MODE), mtime_ns: now_ns(), xattrs: Xattrs::default() };
-    let cluster = session.connection().cluster;
-    let (attrs, sealed_attrs) =
-        seal_attributes(&cluster, home, Keys::New(key), &attrs, Padding::Bucket);
-    let leaf = GroupLeaf {
-        principal: group,
-        home,
-        founder: founder.id,
-        founder_identity: founder.identity,
-        invite: invite.as_deref().map(payload_hash),
-    };
-    let op = Op::CreateGroup {
-        group: Change { key: name.clone(), expected: None, leaf },
-        vault: Change { key: home, expected: None, leaf: vault },
-        attrs: Change { key: home, expected: None, leaf: attrs },
-    };
-    blobs.push(sealed_attrs);
-    blobs.extend(invite);
-    let outcome = session.changes()?.apply(PlannedOp::new(op, blobs)).await?;
-    outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
-    session.forget_shares();
-    Ok(())
-}
+impl Session {
+    /// Makes a group with the user as its administrator. Where registration is not open, its name takes an invite.
+    pub async fn create_group(
+        &self,
+        name: &UserName,
+        invite: Option<Vec<u8>>,
+    ) -> Result<(), ClientError> {
+        let founder = self.metadata.principal_by_id(self.principal()).await?;
+        let (group, home, secret) = (principal_id(), inode_id(), DirectorySecret::generate());
+        let key = ObjectKey::Directory(&secret);
+        let member = Member {
+            principal: founder.id,
+            identity: founder.identity,
+            role: Role::Admin,
+            until: None,
+        };
+        let (path, members) = (RemotePath::of_home(name.clone()), &[member]);
+        let draft = Draft {
+            previous: None,
+            vault: home,
+            home,
+            owner: group,
+            key: (FIRST_KEY, key),
+            rotates: false,
+            members,
+            restricted: false,
+            enclosing: None,
+            path: StoredPath::New(&path),
+        };
+        let (vault, mut blobs) = self.encrypt_record(draft).await?;
+        let attrs =
+            Attrs { mode: Mode::from_bits(HOME_MODE), mtime_ns: now_ns(), xattrs: Xattrs::default() };
+        let cluster = self.connection().cluster;
+        let (attrs, sealed_attrs) =
+            seal_attributes(&cluster, home, Keys::New(key), &attrs, Padding::Bucket);
+        let leaf = GroupLeaf {
+            principal: group,
+            home,
+            founder: founder.id,
+            founder_identity: founder.identity,
+            invite: invite.as_deref().map(payload_hash),
+        };
+        let op = Op::CreateGroup {
+            group: Change { key: name.clone(), expected: None, leaf },
+            vault: Change { key: home, expected: None, leaf: vault },
+            attrs: Change { key: home, expected: None, leaf: attrs },
+        };
+        blobs.push(sealed_attrs);
+        blobs.extend(invite);
+        let outcome = self.metadata.changes()?.apply(PlannedOp::new(op, blobs)).await?;
+        outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
+        self.metadata.forget_shares();
+        Ok(())
+    }
 
-pub(crate) async fn change_group(
-    session: &Session,
-    name: &UserName,
-    change: &GroupChange,
-) -> Result<Vec<SharedItem>, ClientError> {
-    // Only a group has a list of members.
-    let group = members_of(session, name).await?;
-    let own = group.iter().find(|member| member.user == *session.name());
-    let leaves = *change == GroupChange::Remove { user: session.name().clone() };
-    if !own.is_some_and(|own| own.is_admin || leaves) {
-        let what = format!("only the admins of {name} can change its members");
-        return Err(ClientError::Denied { what });
-    }
-    let (GroupChange::Add { user, .. } | GroupChange::Remove { user }) = change;
-    let mut admins = group.iter().filter(|member| member.is_admin).map(|member| &member.user);
-    let is_only_admin = (admins.next(), admins.next()) == (Some(user), None);
-    if is_only_admin && !matches!(change, GroupChange::Add { is_admin: true, .. }) {
-        let what = format!("{user} is the only administrator of {name}; add another first");
-        return Err(ClientError::Invalid { what });
-    }
-    let change = match change {
-        GroupChange::Add { user, is_admin } => {
-            let met = session.meet(user).await?;
-            if met.group.is_some() {
-                let what = format!("{user} is a group: only users can be in a group");
-                return Err(ClientError::Invalid { what });
+    /// Somebody joins or leaves a group. Who has left it can open nothing that is sealed for it afterwards.
+    /// After a removal, returns what the user can still open in its home.
+    pub async fn change_group(
+        &self,
+        name: &UserName,
+        change: &GroupChange,
+    ) -> Result<Vec<SharedItem>, ClientError> {
+        // Only a group has a list of members.
+        let group = self.group_members(name).await?;
+        let own = group.iter().find(|member| member.user == *self.name());
+        let leaves = *change == GroupChange::Remove { user: self.name().clone() };
+        if !own.is_some_and(|own| own.is_admin || leaves) {
+            let what = format!("only the admins of {name} can change its members");
+            return Err(ClientError::Denied { what });
+        }
+        let (GroupChange::Add { user, .. } | GroupChange::Remove { user }) = change;
+        let mut admins = group.iter().filter(|member| member.is_admin).map(|member| &member.user);
+        let is_only_admin = (admins.next(), admins.next()) == (Some(user), None);
+        if is_only_admin && !matches!(change, GroupChange::Add { is_admin: true, .. }) {
+            let what = format!("{user} is the only administrator of {name}; add another first");
+            return Err(ClientError::Invalid { what });
+        }
+        let change = match change {
+            GroupChange::Add { user, is_admin } => {
+                let met = self.metadata.meet(user).await?;
+                if met.group.is_some() {
+                    let what = format!("{user} is a group: only users can be in a group");
+                    return Err(ClientError::Invalid { what });
+                }
+                let role = if *is_admin { Role::Admin } else { Role::Writer };
+                AccessChange::Give { user: user.clone(), role, until: None }
             }
-            let role = if *is_admin { Role::Admin } else { Role::Writer };
-            AccessChange::Give { user: user.clone(), role, until: None }
+            GroupChange::Remove { user } => AccessChange::Take { user: user.clone() },
+        };
+        let home = RemotePath::of_home(name.clone());
+        let mut is_done = false;
+        if leaves {
+            // A key that the leaver generated would be known to the leaver.
+            let inode = self.metadata.meet(name).await?.home;
+            match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await
+            {
+                // A cluster that is not upgraded yet knows only the admin's way.
+                Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
+                left => is_done = left.map(|_| true)?,
+            }
         }
-        GroupChange::Remove { user } => AccessChange::Take { user: user.clone() },
-    };
-    let home = RemotePath::of_home(name.clone());
-    let mut is_done = false;
-    if leaves {
-        // A key that the leaver generated would be known to the leaver.
-        let inode = session.meet(name).await?.home;
-        match session.revoke((inode, inode), Revocation::Revokes(session.principal()), &home).await
-        {
-            // A cluster that is not upgraded yet knows only the admin's way.
-            Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
-            left => is_done = left.map(|_| true)?,
+        if !is_done {
+            Box::pin(self.change_list(&home, &change)).await?;
         }
-    }
-    if !is_done {
-        Box::pin(session.change_list(&home, &change)).await?;
-    }
-    if !matches!(change, AccessChange::Take { .. }) {
-        return Ok(Vec::new());
-    }
-    for root in session.own_shares().await?.roots.iter() {
-        if root.group.as_ref() == Some(name) && !root.vault.is_in_force() {
-            deferred(session.place_rotated(&session.current_path(root).await?, nothing()).await)?;
+        if !matches!(change, AccessChange::Take { .. }) {
+            return Ok(Vec::new());
         }
+        for root in self.metadata.own_shares().await?.roots.iter() {
+            if root.group.as_ref() == Some(name) && !root.vault.is_in_force() {
+                deferred(self.place_rotated(&self.current_path(root).await?, nothing()).await)?;
+            }
+        }
+        let mut remaining =
+            if leaves { self.shared().await? } else { self.shared_with(user).await? };
+        remaining.retain(|item| home.contains(&item.path));
+        // Shares inside a restricted folder are all shown under its path.
+        remaining.dedup_by(|one, other| (&one.path, &one.group) == (&other.path, &other.group));
+        Ok(remaining)
     }
-    let mut remaining =
-        if leaves { session.shared().await? } else { session.shared_with(user).await? };
-    remaining.retain(|item| home.contains(&item.path));
-    // Shares inside a restricted folder are all shown under its path.
-    remaining.dedup_by(|one, other| (&one.path, &one.group) == (&other.path, &other.group));
-    Ok(remaining)
+
+    /// Who is in a group.
+    pub async fn group_members(
+        &self,
+        name: &UserName,
+    ) -> Result<Vec<GroupMember>, ClientError> {
+        let missing = || ClientError::not_found(format!("the group {name}"));
+        let met = self.metadata.meet(name).await.map_err(|error| match error {
+            ClientError::UnknownUser { .. } => missing(),
+            other => other,
+        })?;
+        let record = met.group.ok_or_else(missing)?;
+        let people = self.connection().members(&record.members).await?;
+        people.iter().try_for_each(|who| self.metadata.people().meet(who))?;
+        let mut members: Vec<GroupMember> = record
+            .members
+            .iter()
+            .zip(people)
+            .filter(|(member, _)| !member.is_revoked())
+            .map(|(member, who)| GroupMember {
+                user: who.name,
+                is_admin: member.role == Role::Admin,
+                at_gateway: who.at_gateway,
+            })
+            .collect();
+        members.sort_by(|one, other| one.user.cmp(&other.user));
+        Ok(members)
+    }
+
+    /// The groups that the user is in.
+    pub async fn groups(&self) -> Result<Vec<GroupItem>, ClientError> {
+        self.metadata.forget_shares();
+        let roots = self.metadata.listed_roots().await?;
+        let homes = roots.iter().filter(|root| root.vault.is_group_home());
+        Ok(homes
+            .map(|home| GroupItem { name: home.owner.clone(), is_admin: home.role == Role::Admin })
+            .collect())
+    }
 }
 
-pub(crate) async fn members_of(
-    session: &Session,
-    name: &UserName,
-) -> Result<Vec<GroupMember>, ClientError> {
-    let missing = || ClientError::not_found(format!("the group {name}"));
-    let met = session.meet(name).await.map_err(|error| match error {
-        ClientError::UnknownUser { .. } => missing(),
-        other => other,
-    })?;
-    let record = met.group.ok_or_else(missing)?;
-    let people = session.connection().members(&record.members).await?;
-    people.iter().try_for_each(|who| session.people().meet(who))?;
-    let mut members: Vec<GroupMember> = record
-        .members
-        .iter()
-        .zip(people)
-        .filter(|(member, _)| !member.is_revoked())
-        .map(|(member, who)| GroupMember {
-            user: who.name,
-            is_admin: member.role == Role::Admin,
-            at_gateway: who.at_gateway,
-        })
-        .collect();
-    members.sort_by(|one, other| one.user.cmp(&other.user));
-    Ok(members)
-}
 
-pub(crate) async fn groups(session: &Session) -> Result<Vec<GroupItem>, ClientError> {
-    session.forget_shares();
-    let roots = session.listed_roots().await?;
-    let homes = roots.iter().filter(|root| root.vault.is_group_home());
-    Ok(homes
-        .map(|home| GroupItem { name: home.owner.clone(), is_admin: home.role == Role::Admin })
-        .collect())
-}
+

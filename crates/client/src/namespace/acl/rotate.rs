@@ -13,7 +13,8 @@ use coffer_model::op::{Change, Op, Rejection, Rule};
 use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{Directory, Found, Secret, Wrapped, child_secret, seal_entry};
 use crate::metadata::verify::Vault;
-use crate::namespace::resolve::{Place, join, nothing};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::{join, nothing};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -29,13 +30,13 @@ pub struct Rotation {
 impl Session {
     /// Rotates the keys at and below a path, so that no later write there uses a key that exists now.
     pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
-        self.forget_shares();
+        self.metadata.forget_shares();
         self.rotate_groups().await?;
         self.confirm_place(path).await?;
         let (secret, vault) = self.place(path, nothing()).await?.opened(path)?;
         let mut paths = Vec::new();
         let mut rotation = Rotation::default();
-        if *path == self.home_path()? {
+        if *path == self.metadata.home_path()? {
             // The key of a user's home changes only with the user's own keys.
             for entry in self.list(path, false).await? {
                 paths.push(join(path, &entry.name)?);
@@ -46,7 +47,7 @@ impl Session {
         }
         if let Secret::Directory(directory) = &secret {
             paths.extend(
-                self.shares_below(directory.inode).await?.into_iter().map(|share| share.path),
+                self.metadata.shares_below(directory.inode).await?.into_iter().map(|share| share.path),
             );
             if self.administers_home(&vault) && vault.home() != self.home() {
                 let administered = self.shared_by_me().await?.into_iter().map(|(share, _)| share);
@@ -76,7 +77,7 @@ impl Session {
                     if let Some(found) = it.current()
                         && !found.entry.is_vault_root() =>
                 {
-                    self.changes()?.apply(self.renewal(&it.parent, found)?).await?
+                    self.metadata.changes()?.apply(self.renewal(&it.parent, found)?).await?
                 }
                 _ => self.rotate_share(&place, path).await?,
             };
@@ -92,10 +93,10 @@ impl Session {
 
     /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
     pub async fn renew_shares(&self) -> Result<usize, ClientError> {
-        self.forget_shares();
-        let mut roots = self.shares_of(self.principal()).await?;
+        self.metadata.forget_shares();
+        let mut roots = self.metadata.shares_of(self.principal()).await?;
         roots
-            .extend(self.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned());
+            .extend(self.metadata.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned());
         // What is shared with a group needs a new key once the group has one.
         roots.sort_by_key(|root| !root.vault.is_group_home());
         let mut failed = 0;
@@ -109,7 +110,7 @@ impl Session {
 
     /// Rotates the exposed keys of the shares inside a directory.
     pub(crate) async fn rotate_shares_below(&self, directory: InodeId) -> Result<(), ClientError> {
-        for share in deferred(self.shares_below(directory).await)?.unwrap_or_default() {
+        for share in deferred(self.metadata.shares_below(directory).await)?.unwrap_or_default() {
             deferred(self.place_rotated(&share.path, nothing()).await)?;
         }
         Ok(())
@@ -154,7 +155,7 @@ impl Session {
         let mut authors = Vec::new();
         for name in &path.names()[depth..] {
             let look = || async {
-                self.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
+                self.metadata.look_up(&at, name).await.map(|found| found.filter(Found::is_live))
             };
             let is_due = |found: &Found| {
                 found.is_exposed && !found.is_closed() && self.may_write(&found.vault)
@@ -189,14 +190,14 @@ impl Session {
     /// Rotates a share or group home that the user opens by its own list.
     async fn rotate_root(&self, inode: InodeId, path: &RemotePath) -> Result<(), ClientError> {
         let _alone = self.rotating().lock().await;
-        let roots = self.own_shares().await?.roots;
+        let roots = self.metadata.own_shares().await?.roots;
         let Some(root) =
             roots.iter().find(|root| root.vault.inode() == inode && self.is_rekey_due(&root.vault))
         else {
             return Ok(());
         };
         let outcome = self.rekey(&root.vault, &root.secret, root.vault.enclosing()?).await?;
-        self.forget_shares();
+        self.metadata.forget_shares();
         self.after_rotation(outcome, &root.vault, path)
     }
 
@@ -217,7 +218,7 @@ impl Session {
             self.rekey(&found.vault, &found.secret, Some(&directory.vault)).await?
         } else if !is_root && !directory.is_exposed && found.entry.generation < directory.generation
         {
-            self.changes()?.apply(self.renewal(directory, found)?).await?
+            self.metadata.changes()?.apply(self.renewal(directory, found)?).await?
         } else {
             // The directory has changed since it was opened.
             Err(Rejection::KeysStale)
@@ -242,7 +243,7 @@ impl Session {
 
     /// Rotates the keys of the user's groups that a member has left.
     pub(crate) async fn rotate_groups(&self) -> Result<(), ClientError> {
-        for root in self.own_shares().await?.roots.iter() {
+        for root in self.metadata.own_shares().await?.roots.iter() {
             if root.vault.is_group_home() && !root.vault.is_in_force() {
                 self.place_rotated(&root.path, nothing()).await?;
             }
@@ -289,7 +290,7 @@ impl Session {
             ) => {}
             Err(rejection) => return Err(ClientError::rejected(rejection, &path.to_string())),
         }
-        self.forget_shares();
+        self.metadata.forget_shares();
         Ok(())
     }
 

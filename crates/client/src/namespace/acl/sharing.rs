@@ -12,6 +12,7 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{EntryKey, EntryLeaf, Role, VAULT_ROOT_WRAP};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::time::LogTime;
+use coffer_model::signing::PublicKey;
 
 pub(crate) use self::record::{Draft, StoredPath};
 pub use self::report::{AccessGrant, SharedItem};
@@ -19,7 +20,8 @@ use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{Found, Secret};
 use crate::metadata::verify::{KnownRecord, Principal, Vault};
 use crate::namespace::acl::rotate::deferred;
-use crate::namespace::resolve::{Place, nothing};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -130,13 +132,13 @@ impl Session {
         path: &RemotePath,
         change: &AccessChange,
     ) -> Result<AccessChanged, ClientError> {
-        self.forget_shares();
+        self.metadata.forget_shares();
         let user = match change {
             AccessChange::Give { user, .. } | AccessChange::Update { user, .. } => {
                 self.recipient(user).await?
             }
-            AccessChange::Take { user } => self.meet(user).await?,
-            AccessChange::Restrict(_) => self.meet(self.name()).await?,
+            AccessChange::Take { user } => self.metadata.meet(user).await?,
+            AccessChange::Restrict(_) => self.metadata.meet(self.name()).await?,
         };
         if let Some(changed) = self.change_as_group_admin(path, change, &user).await? {
             return Ok(changed);
@@ -292,10 +294,10 @@ impl Session {
     async fn recipient(&self, name: &UserName) -> Result<Principal, ClientError> {
         let is_exposed =
             |met: &Principal| met.group.as_ref().is_some_and(|group| group.is_revocation);
-        let mut met = self.meet(name).await?;
+        let mut met = self.metadata.meet(name).await?;
         if is_exposed(&met) {
             self.rotate_groups().await?;
-            met = self.meet(name).await?;
+            met = self.metadata.meet(name).await?;
         }
         if is_exposed(&met) {
             let what = format!(
@@ -341,7 +343,7 @@ impl Session {
             } else {
                 owner
             };
-            let members = vec![member(&self.meet_by_id(admin).await?, Role::Admin, None)];
+            let members = vec![member(&self.metadata.meet_by_id(admin).await?, Role::Admin, None)];
             let leaf = EntryLeaf { wrap: VAULT_ROOT_WRAP.to_vec(), ..found.entry.clone() };
             let first = Some(Change { key: found.key, expected: Some(found.hash), leaf });
             return Ok(List {
@@ -403,8 +405,8 @@ impl Session {
         let (leaf, blobs) = self.encrypt_record(draft).await?;
         let change = Change { key: inode, expected: list.record().map(|record| record.hash), leaf };
         let op = Op::Share { vault: change, entry: list.first.clone() };
-        let outcome = self.changes()?.apply(PlannedOp::citing(vault.cited(), op, blobs)).await;
-        self.forget_shares();
+        let outcome = self.metadata.changes()?.apply(PlannedOp::citing(vault.cited(), op, blobs)).await;
+        self.metadata.forget_shares();
         outcome
     }
 
@@ -418,6 +420,30 @@ impl Session {
             home.inode() == vault.home() && self.connection().role_in(home) == Some(Role::Admin)
         };
         vault.home() == self.home() || self.connection().group_homes().iter().any(administers)
+    }
+
+    /// The public key pinned for a user: the first one seen, or a successor that it has signed.
+    pub async fn fingerprint(
+        &self,
+        name: &UserName,
+    ) -> Result<PublicKey, ClientError> {
+        // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
+        match self.metadata.meet(name).await {
+            Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
+                let known = self.metadata.people().identity(name);
+                known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
+            }
+            met => met.map(|met| met.identity),
+        }
+    }
+
+    /// Pins the key that the cluster reports for a user, even if it differs from the pinned one.
+    pub async fn accept_key(&self, name: &UserName) -> Result<PublicKey, ClientError> {
+        if name == self.name() {
+            return Err(ClientError::Invalid { what: "your own key is not in question".to_owned() });
+        }
+        self.metadata.people().forget(name);
+        self.metadata.meet(name).await.map(|met| met.identity)
     }
 }
 

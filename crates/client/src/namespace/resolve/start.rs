@@ -7,11 +7,12 @@ use std::sync::Arc;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_proto::v1 as pb;
 
-use super::{Place, nothing};
+use super::Place;
+use crate::metadata::inode::nothing;
 use crate::metadata::inode::Secret;
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{ShareList, SharedRoot};
-use crate::peer::published::PUBLIC;
+use crate::metadata::shares::PUBLIC;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -30,7 +31,7 @@ impl Session {
                     Ok((Place::Home(Arc::clone(directory)), depth))
                 }
                 (_, Some(name)) if depth == names.len() => {
-                    Ok((Place::Name(Box::new(self.shared_file(root, name, want).await?)), depth))
+                    Ok((Place::Name(Box::new(self.metadata.shared_file(root, name, want).await?)), depth))
                 }
                 _ => Err(ClientError::NotADirectory { what: root.path.to_string() }),
             };
@@ -41,7 +42,7 @@ impl Session {
             let what = format!("{path} is not shared with {}, whose home is /{0}", self.name());
             return Err(failure.unwrap_or(ClientError::Denied { what }));
         }
-        failure.map_or(Ok(()), |failure| self.skip(failure))?;
+        failure.map_or(Ok(()), |failure| self.metadata.skip(failure))?;
         Ok((Place::Way(below), names.len()))
     }
 
@@ -63,15 +64,15 @@ impl Session {
             };
             list.roots.iter().filter(is_along).cloned().collect()
         };
-        let mut roots = along(self.own_shares().await?);
+        let mut roots = along(self.metadata.own_shares().await?);
         if roots.is_empty() {
             // It may have been shared just now.
-            self.forget_shares();
-            roots = along(self.own_shares().await?);
+            self.metadata.forget_shares();
+            roots = along(self.metadata.own_shares().await?);
         }
         let is_published = path.names().first().is_some_and(|name| name.as_str() == PUBLIC);
         if is_published || !roots.iter().any(|root| root.path.contains(path)) {
-            let mut public = along(self.public_shares().await?);
+            let mut public = along(self.metadata.public_shares().await?);
             public.retain(|it| roots.iter().all(|root| root.vault.inode() != it.vault.inode()));
             roots.extend(public);
         }
@@ -126,14 +127,14 @@ impl Session {
         {
             Ok((_, Some(found))) if found.is_live() => return Ok(false),
             // The user could not follow the outer share at that time.
-            Err(ClientError::Invalid { .. } | ClientError::Denied { .. }) if self.at() > 0 => {
+            Err(ClientError::Invalid { .. } | ClientError::Denied { .. }) if self.metadata.at() > 0 => {
                 return Ok(true);
             }
             Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {}
             Err(ClientError::Denied { .. }) => is_restricted = true,
             Err(error) => return Err(error),
         }
-        match self.trace(inner.vault.inode()).await {
+        match self.metadata.trace(inner.vault.inode()).await {
             Ok(traced) => Ok(!traced.inodes.contains(&outer.vault.inode())),
             Err(ClientError::OtherRelease) => Ok(is_restricted || !outer.vault.is_group_home()),
             Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => Ok(false),

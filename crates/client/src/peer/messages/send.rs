@@ -9,11 +9,12 @@ use coffer_model::name::{FileName, RemotePath, UserName};
 use coffer_model::object::{Kind, Role};
 
 use super::{BYTES, KEPT, NAME, number_of, require_complete};
-use crate::account::now_ns;
+use crate::types::clock::now_ns;
 use crate::metadata::shares::MESSAGES;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{join, parse_path, tree_size};
-use crate::session::{EntryInfo, Session};
+use crate::types::stat::EntryInfo;
+use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions, PutTreeOptions};
 use crate::types::progress::Progress;
@@ -42,31 +43,32 @@ pub enum Outgoing<'a> {
     StoredTree(&'a RemotePath),
 }
 
-pub(crate) async fn send(
-    session: &Session,
-    to: &UserName,
-    what: Outgoing<'_>,
-    progress: &dyn Progress,
-) -> Result<u64, ClientError> {
-    if matches!(what, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
-        let rule = "must be 1 to 4,096 bytes; send a longer text as a file";
-        return Err(ClientError::InvalidArgument { field: "text", rule });
-    }
-    let outbox = Outbox::open(session, to).await?;
-    if let Outgoing::Stored(from) | Outgoing::StoredTree(from) = what
-        && session.stat(from).await?.kind == Kind::Directory
-    {
-        if matches!(what, Outgoing::Stored(_)) {
-            return Err(ClientError::IsADirectory { what: from.to_string() });
-        }
-        let staged = outbox.staging_path()?;
-        let copied = session.copy(from, &staged, true, progress).await;
-        return outbox.deliver_directory(&staged, stored_name(from), copied).await;
-    }
-    outbox.deliver(|place| put(session, place, what, progress)).await
-}
-
 impl Session {
+    /// Sends somebody a message. Gives its number.
+    pub async fn send(
+        &self,
+        to: &UserName,
+        what: Outgoing<'_>,
+        progress: &dyn Progress,
+    ) -> Result<u64, ClientError> {
+        if matches!(what, Outgoing::Text(text) if text.is_empty() || text.len() > TEXT_BYTES_MAX) {
+            let rule = "must be 1 to 4,096 bytes; send a longer text as a file";
+            return Err(ClientError::InvalidArgument { field: "text", rule });
+        }
+        let outbox = Outbox::open(self, to).await?;
+        if let Outgoing::Stored(from) | Outgoing::StoredTree(from) = what
+            && self.stat(from).await?.kind == Kind::Directory
+        {
+            if matches!(what, Outgoing::Stored(_)) {
+                return Err(ClientError::IsADirectory { what: from.to_string() });
+            }
+            let staged = outbox.staging_path()?;
+            let copied = self.copy(from, &staged, true, progress).await;
+            return outbox.deliver_directory(&staged, stored_name(from), copied).await;
+        }
+        outbox.deliver(|place| put(self, place, what, progress)).await
+    }
+
     /// Sends a local directory as one message and returns its number. If any file fails, nothing is delivered.
     pub async fn send_directory(
         &self,
@@ -87,6 +89,7 @@ impl Session {
         outbox.deliver_directory(&staged, &name, report.and_then(require_complete)).await
     }
 }
+
 
 /// The directory of messages to one recipient.
 struct Outbox<'a> {
@@ -238,7 +241,7 @@ fn stored_name(path: &RemotePath) -> &str {
 /// Creates the directory of messages, which only the sender and the recipient can open.
 async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Result<(), ClientError> {
     // Nothing is created for an unknown recipient.
-    session.meet(to).await?;
+    session.metadata.meet(to).await?;
     let top = parse_path(format!("/{}/{MESSAGES}", session.name()))?;
     match session.list(&top, false).await {
         Ok(entries) => {

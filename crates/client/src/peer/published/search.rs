@@ -43,16 +43,18 @@ pub struct Published {
     publication: InodeId,
 }
 
-/// Finds the items whose path and description contain all the words, ordered by path.
-pub(crate) async fn search(session: &Session, words: &str) -> Result<Vec<Published>, ClientError> {
-    let words: Vec<String> = fold(words).split_whitespace().map(str::to_owned).collect();
-    session.forget_shares();
-    let roots = session.listed_public_roots().await?.to_vec();
-    let searches = stream::iter(roots).map(|root| search_in(session, root, &words));
-    let mut found: Vec<Published> = searches.buffer_unordered(AT_ONCE).try_concat().await?;
-    found.sort_by_cached_key(|item| item.path.exact());
-    add_downloads(session, &mut found).await?;
-    Ok(found)
+impl Session {
+    /// Finds the published items whose path and description contain all the words, ordered by path.
+    pub async fn search(&self, words: &str) -> Result<Vec<Published>, ClientError> {
+        let words: Vec<String> = fold(words).split_whitespace().map(str::to_owned).collect();
+        self.metadata.forget_shares();
+        let roots = self.metadata.listed_public_roots().await?.to_vec();
+        let searches = stream::iter(roots).map(|root| search_in(self, root, &words));
+        let mut found: Vec<Published> = searches.buffer_unordered(AT_ONCE).try_concat().await?;
+        found.sort_by_cached_key(|item| item.path.exact());
+        add_downloads(self, &mut found).await?;
+        Ok(found)
+    }
 }
 
 async fn search_in(

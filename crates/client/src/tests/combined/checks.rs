@@ -87,7 +87,7 @@ impl<'a> Checks<'a> {
             while let Some((path, id)) = open.pop() {
                 let must = self.history.must_find(self.user, root, id, then);
                 // The state just before a grant is the state that the grant opens.
-                let next = self.now.time.min(self.time_of(session.at() + 1));
+                let next = self.now.time.min(self.time_of(session.metadata.at() + 1));
                 let may =
                     [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
                 // A file that is shared by itself shows nothing but its versions.

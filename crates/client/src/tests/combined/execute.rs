@@ -14,7 +14,7 @@ use super::model::{Name, USERS, show};
 use super::operations::{After, ListChange, Operation, Step};
 use super::runner::is_rejection;
 use crate::testing::{FakeCluster, TestUser};
-use crate::transport::pinning::StateDir;
+use crate::local::state_dir::StateDir;
 use crate::{
     AccessChange, ClientError, GroupChange, Moment, PublishOptions, PutOptions, Session,
     SetBackMode, Silent, SyncOptions, Which, WriteOptions,

@@ -11,7 +11,7 @@ use crate::file::restore::restoring;
 use crate::metadata::inode::Found;
 use crate::namespace::names::required;
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::namespace::resolve::attrs_and_head;
+use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -29,7 +29,7 @@ pub(super) async fn link(
         if located.current().is_some_and(|found| found.inode() == item.then.inode()) {
             return Ok(Vec::new());
         }
-        let source = session.current(&item.was_in, &item.then).await?;
+        let source = session.metadata.current(&item.was_in, &item.then).await?;
         let is_as_compared = located.parent.inode == item.parent
             && located
                 .current()

@@ -12,7 +12,8 @@ use futures_util::future::{FutureExt, join_all};
 use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile};
 use crate::metadata::inode::{Directory, Found, open_attributes};
 use crate::metadata::verify::{Current, Listing};
-use crate::namespace::resolve::{Place, attrs_and_head, join};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::{attrs_and_head, join};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -163,7 +164,7 @@ impl Comparison<'_> {
     async fn locate_missing(&mut self) -> Result<(), ClientError> {
         let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
         let found =
-            join_all(missing.iter().map(|item| session.current(&item.was_in, &item.then).boxed()))
+            join_all(missing.iter().map(|item| session.metadata.current(&item.was_in, &item.then).boxed()))
                 .await;
         for (mut item, current) in missing.into_iter().zip(found) {
             let is_inside = |current: &Current| {
@@ -197,7 +198,7 @@ impl Comparison<'_> {
                 .as_ref()
                 .map(|it| it.sequence)
                 .max(found.head.as_ref().map(|it| it.sequence));
-            if changed >= Some(session.at()) {
+            if changed >= Some(session.metadata.at()) {
                 self.tally.keep(&item);
                 self.tally.leave_alone(&item.path, changed_meanwhile(&item.path));
                 continue;

@@ -17,7 +17,8 @@ use coffer_model::object::Kind;
 use crate::file::upload::blocking;
 use crate::local::trash::LocalTrash;
 use crate::session::Session;
-use crate::tree::sync::{Difference, Pass, ROOT, Step};
+use crate::types::progress::{Difference, Step};
+use crate::tree::sync::{Pass, ROOT};
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 

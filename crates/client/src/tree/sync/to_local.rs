@@ -18,14 +18,14 @@ use crate::local::trash::{LocalTrash, TRASH};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::all_of_a_small_file;
-use crate::session::{Session, Stat};
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::tree::get::{Filling, PAGE, WAITING_MAX, close};
 use crate::tree::put::NAMES_AT_ONCE;
 use crate::tree::sync::removals::Location;
-use crate::tree::sync::{
-    COMPARED_AT_ONCE, Difference, Pass, ROOT, Step, SyncReport, Verdict, below, in_the_way,
-    needs_reading, verdict,
-};
+use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict};
+use crate::types::filter::below;
+use crate::types::progress::{Difference, Step};
 use crate::types::error::ClientError;
 
 /// A remote directory that is being walked.
@@ -196,7 +196,7 @@ impl Walk {
         page.sort_by(|one, other| one.name.cmp(&other.name));
         let mut theirs = Vec::with_capacity(page.len());
         for found in page {
-            let mut stat = session.describe(&found)?;
+            let mut stat = session.metadata.describe(&found)?;
             // Only these are taken over.
             stat.mode &= MODE_MASK;
             theirs.push((found, stat));
@@ -396,7 +396,7 @@ impl Walk {
             is_taken.then_some((name, remote))
         });
         let (names, asked): (Vec<OsString>, Vec<FileName>) = named.unzip();
-        let existing = self.pass.session.look_up_all(&frame.directory, &asked).await?;
+        let existing = self.pass.session.metadata.look_up_all(&frame.directory, &asked).await?;
         let pairs = names.into_iter().zip(existing);
         let mut extra: Vec<OsString> = pairs
             .filter(|(_, found)| !found.as_ref().is_some_and(Found::is_live))

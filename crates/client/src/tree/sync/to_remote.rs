@@ -16,14 +16,15 @@ use crate::file::upload::{blocking, mtime_ns};
 use crate::local::trash::TRASH;
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Listing;
-use crate::namespace::resolve::{Place, attrs_and_head, nothing};
-use crate::session::{Session, Stat};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::{attrs_and_head, nothing};
+use crate::session::Session;
+use crate::types::stat::Stat;
 use crate::tree::put::{Job, Local, NAMES_AT_ONCE, open_source, read_names};
 use crate::tree::sync::removals::{Location, join};
-use crate::tree::sync::{
-    COMPARED_AT_ONCE, Difference, Pass, ROOT, Step, SyncReport, Verdict, below, in_the_way,
-    needs_reading, verdict,
-};
+use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict};
+use crate::types::filter::below;
+use crate::types::progress::{Difference, Step};
 use crate::types::error::ClientError;
 use crate::types::options::PutTreeOptions;
 use crate::types::progress::Note;
@@ -109,7 +110,7 @@ async fn root(
         return Ok((Some(directory), false));
     };
     let found = located.live(path)?;
-    if let Verdict::Attributes(why) = verdict(local, Some(&session.describe(&found)?), None) {
+    if let Verdict::Attributes(why) = verdict(local, Some(&session.metadata.describe(&found)?), None) {
         let shown = path.exact();
         let update = job.update_directory(&found, local.mode, local.mtime_ns, &shown);
         pass.settle_now(difference(Step::Change(why)), update).await?;
@@ -225,7 +226,7 @@ impl Walk {
         let existing = match &frame.remote {
             Some(remote) if !frame.fresh => {
                 let asked: Vec<_> = names.iter().map(|local| local.name.clone()).collect();
-                session.look_up_all(remote, &asked).await?
+                session.metadata.look_up_all(remote, &asked).await?
             }
             _ => vec![None; names.len()],
         };
@@ -233,7 +234,7 @@ impl Walk {
         for (local, existing) in names.into_iter().zip(existing) {
             let shown = || below(&frame.shown, local.name.as_str());
             let live = existing.as_ref().filter(|found| found.is_live());
-            let theirs = live.map(|found| session.describe(found)).transpose()?;
+            let theirs = live.map(|found| session.metadata.describe(found)).transpose()?;
             match link_target(&local) {
                 Ok(target) => {
                     let ours = stat_of(&local.found, target);
@@ -350,7 +351,7 @@ impl Walk {
             if !session.must_resolve(parent, None) {
                 let (directory, op) =
                     session.new_directory(parent, &pair.local.name, former, mode, time);
-                match session.changes()?.apply(op).await? {
+                match session.metadata.changes()?.apply(op).await? {
                     Ok(_) => {
                         made = Some(directory);
                         return Ok(());

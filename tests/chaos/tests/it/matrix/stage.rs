@@ -12,7 +12,7 @@ use std::{fs, io};
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::faults::{Machine, Panel, Settings};
 use coffer_chaos::{Build, Cluster, password, wait_for};
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_client::{ChunkRoute, Session, SessionFile};
 use coffer_proto::v1::GetStatusResponse;
 use rustix::process::geteuid;

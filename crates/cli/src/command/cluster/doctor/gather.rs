@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
-use coffer_client::transport::pinning::StateDir;
+use coffer_client::StateDir;
 use coffer_client::{
     ClientError, Engine, GatewayTransport, Pinned, SessionFile, SessionState, Transport,
 };

@@ -136,6 +136,6 @@ impl Session {
                 enclosing.filter(|_| !restricted).into_iter().flat_map(|above| above.counting());
             Vault::cite(previous.chain(new))
         };
-        self.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await
+        self.metadata.changes()?.apply(PlannedOp::citing(cited, op, blobs)).await
     }
 }

@@ -13,7 +13,8 @@ use super::member;
 use crate::metadata::inode::Secret;
 use crate::metadata::shares::highest_roles;
 use crate::metadata::verify::{KnownRecord, Principal, SharedRoot, Vault};
-use crate::namespace::resolve::{Place, nothing};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -72,7 +73,7 @@ impl AccessGrant {
 impl Session {
     /// Who can open a file or directory, and by which list. The owner of a personal home comes first.
     pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
-        self.forget_shares();
+        self.metadata.forget_shares();
         let place = self.place(path, nothing()).await?;
         let (secret, mut vault) = place.opened(path)?;
         let inode = match place {
@@ -85,7 +86,7 @@ impl Session {
             }
             vault = self.connection().lists_at(inode, vault.home()).await?;
         }
-        let owner = self.principal_by_id(vault.owner().ok_or(ClientError::Stopped)?).await?;
+        let owner = self.metadata.principal_by_id(vault.owner().ok_or(ClientError::Stopped)?).await?;
         let mut grants = Vec::new();
         // A group may be excluded from a part of its home, so it is shown only where it is listed.
         if owner.group.is_none() {
@@ -114,22 +115,22 @@ impl Session {
 
     /// What others have shared with the user.
     pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
-        self.forget_shares();
-        let roots = self.listed_roots().await?;
+        self.metadata.forget_shares();
+        let roots = self.metadata.listed_roots().await?;
         self.items(roots.iter().filter(|root| !root.has_messages()).cloned().collect()).await
     }
 
     /// What another user can open, directly or through a group, of all that this user administers.
     pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
-        self.forget_shares();
-        let user = self.meet(user).await?.id;
-        let mut roots = self.shares_of(user).await?;
+        self.metadata.forget_shares();
+        let user = self.metadata.meet(user).await?.id;
+        let mut roots = self.metadata.shares_of(user).await?;
         let administered = self.administered().await?;
         let lists = administered.iter().filter_map(|root| root.vault.shared());
         let listed: BTreeSet<PrincipalId> =
             lists.flat_map(|list| &list.members).map(|member| member.principal).collect();
         let now = self.connection().clock.now();
-        for group in self.principals(&Vec::from_iter(listed)).await? {
+        for group in self.metadata.principals(&Vec::from_iter(listed)).await? {
             let Some(joined) = group.group.as_ref().and_then(|group| group.member(user)) else {
                 continue;
             };
@@ -149,7 +150,7 @@ impl Session {
 
     /// The shares that the user administers and that list other users, with their members.
     pub async fn shared_by_me(&self) -> Result<Vec<(RemotePath, Vec<AccessGrant>)>, ClientError> {
-        self.forget_shares();
+        self.metadata.forget_shares();
         let mut shared = Vec::new();
         for root in self.administered().await? {
             let mut grants = self.grants(root.vault.shared().ok_or(ClientError::Stopped)?).await?;
@@ -164,7 +165,7 @@ impl Session {
 
     /// Where a share is now, as far as the user can see.
     pub(crate) async fn current_path(&self, root: &SharedRoot) -> Result<RemotePath, ClientError> {
-        match self.trace(root.vault.inode()).await {
+        match self.metadata.trace(root.vault.inode()).await {
             Err(ClientError::OtherRelease | ClientError::Denied { .. }) => Ok(root.path.clone()),
             traced => Ok(traced?.path),
         }
@@ -182,7 +183,7 @@ impl Session {
             return Ok(clashes);
         }
         // A damaged share elsewhere must not keep the user from sharing this one.
-        for root in self.shares_listing(user.id).await?.roots.iter() {
+        for root in self.metadata.shares_listing(user.id).await?.roots.iter() {
             if root.path == *path && root.vault.inode() != inode {
                 clashes.push(self.current_path(root).await?);
             }
@@ -193,7 +194,7 @@ impl Session {
     /// The shares that the user administers. A restricted folder in a group's home lists one of the group's admins instead of it.
     async fn administered(&self) -> Result<Vec<SharedRoot>, ClientError> {
         let mut listed = BTreeSet::from([self.principal()]);
-        for root in self.listed_roots().await?.iter().filter(|root| root.role == Role::Admin) {
+        for root in self.metadata.listed_roots().await?.iter().filter(|root| root.role == Role::Admin) {
             listed.extend(root.vault.owner());
             let members = root
                 .vault
@@ -207,7 +208,7 @@ impl Session {
         }
         let mut roots = Vec::new();
         for listed in listed {
-            roots.extend(self.shares_of(listed).await?);
+            roots.extend(self.metadata.shares_of(listed).await?);
         }
         roots.retain(|root| {
             self.administers_home(&root.vault)

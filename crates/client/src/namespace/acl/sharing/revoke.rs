@@ -12,7 +12,8 @@ use coffer_model::time::LogTime;
 use super::{AccessChange, AccessChanged, not_listed};
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::verify::{Principal, Vault};
-use crate::namespace::resolve::{Place, nothing};
+use crate::namespace::resolve::Place;
+use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -64,10 +65,10 @@ impl Session {
         user: PrincipalId,
     ) -> Result<Vec<InodeId>, ClientError> {
         let mut vaults = Vec::new();
-        for share in self.shares_of(user).await? {
+        for share in self.metadata.shares_of(user).await? {
             let share = &share.vault;
             if share.home() == vault.home()
-                && self.is_within(share.inode(), share.home(), inode).await?
+                && self.metadata.is_within(share.inode(), share.home(), inode).await?
             {
                 vaults.push(share.inode());
             }
@@ -111,10 +112,10 @@ impl Session {
                 .ok_or_else(denied)?;
             let op = Op::Revoke { vault: Change { key: vault, expected: Some(record.hash), leaf } };
             let outcome = self
-                .changes()?
+                .metadata.changes()?
                 .apply(PlannedOp::citing(vec![record.hash, group.hash()], op, vec![list]))
                 .await?;
-            self.forget_shares();
+            self.metadata.forget_shares();
             match outcome {
                 Ok(_) => return Ok(members),
                 Err(Rejection::Invalid(Rule::SealedKeyLength)) => return Err(denied()),

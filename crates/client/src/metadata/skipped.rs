@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use super::Session;
+use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// Failures that are kept for the report; the first ones say enough.
@@ -11,18 +11,18 @@ const SKIPPED_MAX: usize = 100;
 
 pub(super) type Skipped = Arc<Mutex<Vec<ClientError>>>;
 
-impl Session {
-    /// The same session, whose listings skip what fails verification. The caller must report [`Self::skipped`].
-    #[must_use]
-    pub fn tolerant(&self) -> Self {
+impl Metadata {
+    /// The same view, whose listings skip what fails verification.
+    pub(crate) fn tolerant(&self) -> Self {
         Self { skipped: Some(Skipped::default()), ..self.clone() }
     }
 
-    /// Takes the failures that a tolerant session has recorded.
-    pub fn skipped(&self) -> Vec<ClientError> {
+    /// Takes the failures that a tolerant view has recorded.
+    pub(crate) fn take_skipped(&self) -> Vec<ClientError> {
         let Some(skipped) = &self.skipped else { return Vec::new() };
         std::mem::take(&mut skipped.lock().unwrap_or_else(PoisonError::into_inner))
     }
+
 
     /// Records a failure if the session is tolerant, and returns it otherwise.
     pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {

@@ -1,0 +1,85 @@
+//! A cache of directory listings, so that listing a directory again fetches only what has changed.
+
+
+use std::collections::HashMap;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::Mutex;
+use std::sync::MutexGuard;
+use std::sync::PoisonError;
+
+use bytes::Bytes;
+use coffer_model::id::InodeId;
+use coffer_model::id::NameTag;
+
+use crate::types::stat::EntryInfo;
+
+/// Names that a session remembers of its listings, all together.
+const REMEMBERED_NAMES_MAX: usize = 32 << 10;
+
+/// A name as it was listed.
+#[derive(Clone)]
+pub(crate) struct Listed {
+    /// The hashes of its leaves, as a server tells them.
+    leaves: Bytes,
+    /// The file's own number of its version; 0 of a directory.
+    version: u64,
+    info: EntryInfo,
+    /// Whether it is shown only to who asks for it.
+    hidden: bool,
+}
+
+/// One directory as it was listed.
+pub(crate) type Names = HashMap<NameTag, Listed>;
+
+/// What a session remembers of the directories it has listed; the oldest goes first.
+#[derive(Default)]
+pub(crate) struct Remembered(Mutex<Kept>);
+
+impl Remembered {
+    fn get(&self, key: &Key) -> Option<Arc<Names>> {
+        self.lock().listings.get(key).cloned()
+    }
+
+    fn keep(&self, key: Key, names: Arc<Names>) {
+        let mut kept = self.lock();
+        kept.forget(&key);
+        if names.len() > REMEMBERED_NAMES_MAX {
+            return;
+        }
+        kept.names += names.len();
+        kept.listings.insert(key, names);
+        kept.order.push_back(key);
+        while kept.names > REMEMBERED_NAMES_MAX
+            && let Some(oldest) = kept.order.front().copied()
+        {
+            kept.forget(&oldest);
+        }
+    }
+
+    /// Nothing panics while it holds the lock.
+    fn lock(&self) -> MutexGuard<'_, Kept> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A directory, with or without removed names.
+type Key = (InodeId, bool);
+
+#[derive(Default)]
+struct Kept {
+    listings: HashMap<Key, Arc<Names>>,
+    order: VecDeque<Key>,
+    names: usize,
+}
+
+impl Kept {
+    fn forget(&mut self, key: &Key) {
+        if let Some(names) = self.listings.remove(key) {
+            self.names -= names.len();
+            self.order.retain(|other| other != key);
+        }
+    }
+}
+
+
