@@ -4,12 +4,12 @@
 //! get a [seal](coffer_model::audit::SealChain), which every other member gets too: who changes lines later has to change
 //! them at all members. The format is specified in `docs/formats/audit.md`.
 
-mod files;
+pub(crate) mod files;
 mod objects;
 mod repeats;
 mod room;
-mod search;
-mod view;
+pub(crate) mod search;
+pub(crate) mod view;
 
 use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -20,8 +20,6 @@ use coffer_service::observe::metrics::IntCounter;
 use serde_json::json;
 
 pub(crate) use self::objects::{completing, kind_name};
-pub(crate) use crate::rpc::audit::Audit;
-pub(crate) use crate::tasks::audit::{deliver, seal_each_minute};
 
 use self::files::Files;
 use self::repeats::Repeats;

@@ -1,6 +1,8 @@
 //! What all parts of a member share ([`MemberContext`]), and what each call passes first: who calls, whether this member
 //! can answer, and what a refusal looks like.
 
+pub(crate) mod status;
+
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -25,12 +27,16 @@ use crate::cluster::disk_space::Room;
 use crate::cluster::group::{Group, Process};
 use crate::cluster::liveness::{Heard, Seat};
 use crate::cluster::member_channels::MemberChannels;
-use crate::raft::Leadership;
+use crate::raft::leadership::Leadership;
 use crate::raft::divergence::Histories;
 use crate::raft::proposer::ProposeError;
 use crate::raft::read_index::ReadError;
-use crate::tasks::voting::Voting;
+use crate::raft::voting::Voting;
 use crate::threads::blocking;
+use crate::context::status::busy;
+use crate::context::status::stopping;
+use crate::context::status::store_failed;
+use crate::context::status::ELECTION_RETRY;
 
 /// Marks a call that one member passed on to another, which then answers or refuses.
 const FORWARDED_HEADER: &str = "coffer-forwarded";
@@ -42,11 +48,6 @@ const FORWARD_TIMEOUT: Duration = Duration::from_secs(30);
 const PROOFS_MAX: usize = 16_384;
 /// A session proof is a good deal shorter than this.
 const PROOF_BYTES_MAX: usize = 512;
-/// When to come back where too much waits.
-const BUSY_RETRY: Duration = Duration::from_millis(100);
-/// When to come back where nobody leads: an election takes longer where a leader was lost, and no longer than this
-/// where it handed over.
-const ELECTION_RETRY: Duration = Duration::from_millis(100);
 
 /// What all parts of a member share. Clones are of the same member.
 #[derive(Clone)]
@@ -309,48 +310,10 @@ fn malformed_proof() -> Status {
     session_refused("SESSION_PROOF_INVALID", "the session proof is malformed")
 }
 
-pub(crate) fn busy() -> Status {
-    let text = "the metadata group has more to do than it can take; try again shortly";
-    status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
-}
 
-pub(crate) fn stopping() -> Status {
-    let text = "this metadata member is stopping; try again";
-    status_with_retry(Code::Unavailable, "STOPPING", text, &[], ELECTION_RETRY)
-}
 
-pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
-    status(Code::InvalidArgument, reason, text, &[])
-}
 
-/// The store could not be read. Where the disk failed this member ends for it, and the others have what it had.
-pub(crate) fn store_failed(error: TableError) -> Status {
-    tracing::error!(%error, "the metadata store could not be read");
-    let text = "the store of this metadata member cannot be read; try another one";
-    status(Code::Unavailable, "STORE_FAILED", text, &[])
-}
 
-pub(crate) fn query_refused(error: QueryError) -> Status {
-    match error {
-        QueryError::Store(error) => store_failed(error),
-        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "not allowed", &[]),
-        QueryError::NotFound => {
-            status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
-        }
-        QueryError::NotADirectory => {
-            status(Code::FailedPrecondition, "NOT_A_DIRECTORY", "not a directory", &[])
-        }
-        QueryError::NoHistory { since } => {
-            let facts = [("history_since", since.unwrap_or_default().to_string())];
-            let text = match since {
-                Some(_) => "nothing is kept of that moment",
-                None => "the cluster is getting ready to read past moments; try again in a minute",
-            };
-            status(Code::FailedPrecondition, "NO_HISTORY", text, &facts)
-        }
-        QueryError::Invalid(what) => invalid("INVALID", what),
-    }
-}
 
 /// Reads of the store that run at a time. More threads would not read faster, and each would keep memory of
 /// its own.

@@ -6,3 +6,4 @@ pub(crate) mod machine;
 pub(crate) mod snapshot;
 pub(crate) mod store;
 pub(crate) mod truncation;
+pub(crate) mod types;

@@ -27,7 +27,7 @@ const COMPRESSED: &str = "jsonl.zst";
 const COMPRESSION_LEVEL: i32 = 3;
 
 /// The files of a series, and the one that is written.
-pub(super) struct Files {
+pub(crate) struct Files {
     folder: PathBuf,
     series: Series,
     instance: String,
@@ -47,34 +47,34 @@ struct Current {
 
 /// A file of a series.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Stored {
-    pub(super) path: PathBuf,
+pub(crate) struct Stored {
+    pub(crate) path: PathBuf,
     /// The time of its first line.
-    pub(super) first_ms: u64,
-    pub(super) is_compressed: bool,
+    pub(crate) first_ms: u64,
+    pub(crate) is_compressed: bool,
 }
 
 /// The field that each line begins with.
 #[derive(Deserialize)]
-pub(super) struct Timed {
-    pub(super) time_ms: u64,
+pub(crate) struct Timed {
+    pub(crate) time_ms: u64,
 }
 
 /// What is read of a seal.
 #[derive(Deserialize)]
-pub(super) struct Seal {
-    pub(super) action: String,
+pub(crate) struct Seal {
+    pub(crate) action: String,
     #[serde(default)]
-    pub(super) series: String,
+    pub(crate) series: String,
     #[serde(default)]
-    pub(super) instance: String,
+    pub(crate) instance: String,
     #[serde(default)]
-    pub(super) hash: String,
+    pub(crate) hash: String,
 }
 
 impl Files {
     /// Goes on with what is there. A line that a crash left unfinished is cut off.
-    pub(super) fn open(folder: &Path, series: Series, instance: &str, keep: Duration) -> Self {
+    pub(crate) fn open(folder: &Path, series: Series, instance: &str, keep: Duration) -> Self {
         let mut files = Self {
             folder: folder.to_owned(),
             series,
@@ -136,7 +136,7 @@ impl Files {
     }
 
     /// Adds the seal of another member.
-    pub(super) fn append_seal(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
+    pub(crate) fn append_seal(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
         let is_worth_sealing = self.is_worth_sealing;
         let appended = self.append(line, now_ms);
         self.is_worth_sealing = is_worth_sealing;
@@ -144,7 +144,7 @@ impl Files {
     }
 
     /// Adds a line, without its end.
-    pub(super) fn append(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
+    pub(crate) fn append(&mut self, line: &[u8], now_ms: u64) -> io::Result<()> {
         if self.current.as_ref().is_some_and(|current| current.bytes >= FILE_BYTES_MAX) {
             self.close()?;
         }
@@ -169,12 +169,12 @@ impl Files {
     }
 
     /// Gives what was written to the system.
-    pub(super) fn flush(&mut self) -> io::Result<()> {
+    pub(crate) fn flush(&mut self) -> io::Result<()> {
         self.current.as_mut().map_or(Ok(()), |current| current.file.flush())
     }
 
     /// Whether this is the first failure after something went well.
-    pub(super) const fn begins_to_fail(&mut self) -> bool {
+    pub(crate) const fn begins_to_fail(&mut self) -> bool {
         !std::mem::replace(&mut self.is_failing, true)
     }
 
@@ -197,7 +197,7 @@ impl Files {
     }
 
     /// Seals the lines since the last seal, durably; none if there are none.
-    pub(super) fn seal(&mut self, now_ms: u64) -> io::Result<Option<String>> {
+    pub(crate) fn seal(&mut self, now_ms: u64) -> io::Result<Option<String>> {
         if self.chain.lines() == 0 || !self.is_worth_sealing || self.current.is_none() {
             return Ok(None);
         }
@@ -217,7 +217,7 @@ impl Files {
     }
 
     /// Compresses files that are closed, and removes the oldest, as far as there are too many.
-    pub(super) fn prune(&self, now_ms: u64) {
+    pub(crate) fn prune(&self, now_ms: u64) {
         if let Err(error) = self.try_prune(now_ms) {
             tracing::warn!(%error, "old files of the cluster's audit log cannot be put away");
         }
@@ -263,7 +263,7 @@ fn compress(path: &Path) -> io::Result<PathBuf> {
 }
 
 /// The files of a series, the oldest first.
-pub(super) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
+pub(crate) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
     let mut all = Vec::new();
     for entry in fs::read_dir(folder)? {
         let path = entry?.path();
@@ -283,7 +283,7 @@ pub(super) fn stored(folder: &Path, series: Series) -> io::Result<Vec<Stored>> {
 
 impl Stored {
     /// Its lines from this many bytes on.
-    pub(super) fn lines_from(&self, offset: u64) -> io::Result<Box<dyn BufRead + Send>> {
+    pub(crate) fn lines_from(&self, offset: u64) -> io::Result<Box<dyn BufRead + Send>> {
         let file = File::open(&self.path)?;
         if !self.is_compressed {
             let mut file = file;

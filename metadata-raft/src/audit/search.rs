@@ -93,24 +93,24 @@ impl Cursor {
 
 /// What is wanted of the log.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Wanted {
-    pub(super) series: Vec<Series>,
-    pub(super) since_ms: u64,
+pub(crate) struct Wanted {
+    pub(crate) series: Vec<Series>,
+    pub(crate) since_ms: u64,
     /// 0: no end.
-    pub(super) until_ms: u64,
-    pub(super) lines_max: usize,
-    pub(super) token: String,
+    pub(crate) until_ms: u64,
+    pub(crate) lines_max: usize,
+    pub(crate) token: String,
 }
 
 /// Lines, and where to go on; nowhere if there are no more.
-pub(super) struct Page {
-    pub(super) lines: Vec<String>,
-    pub(super) next: Option<String>,
+pub(crate) struct Page {
+    pub(crate) lines: Vec<String>,
+    pub(crate) next: Option<String>,
 }
 
 /// The token does not come from here.
 #[derive(Debug)]
-pub(super) struct WrongToken;
+pub(crate) struct WrongToken;
 
 impl Page {
     /// Lines of both series come by the time of their events, though some arrived later than others.
@@ -125,7 +125,7 @@ impl Page {
 }
 
 /// A page of the lines that `show` has something to say of.
-pub(super) fn page(
+pub(crate) fn page(
     folder: &Path,
     wanted: &Wanted,
     mut show: impl FnMut(&str) -> Option<String>,

@@ -23,7 +23,7 @@ const OF_OTHERS: [&str; 15] = [
 ];
 
 /// Who asks.
-pub(super) enum Viewer {
+pub(crate) enum Viewer {
     /// Sees everything.
     Administrator,
     /// Sees their own lines, those about their name, and something of what others do in their home.
@@ -38,21 +38,21 @@ pub(super) enum Viewer {
 }
 
 /// A user whose lines are asked for.
-pub(super) struct Person {
-    pub(super) principal: String,
-    pub(super) objects: [String; 2],
+pub(crate) struct Person {
+    pub(crate) principal: String,
+    pub(crate) objects: [String; 2],
 }
 
 /// Which lines are asked for, and by whom.
-pub(super) struct Sight {
-    pub(super) viewer: Viewer,
-    pub(super) query: EventQuery,
-    pub(super) person: Option<Person>,
+pub(crate) struct Sight {
+    pub(crate) viewer: Viewer,
+    pub(crate) query: EventQuery,
+    pub(crate) person: Option<Person>,
 }
 
 impl Sight {
     /// What is shown of a line; nothing if it is not asked for, or not for the one who asks.
-    pub(super) fn show(&self, line: &str) -> Option<String> {
+    pub(crate) fn show(&self, line: &str) -> Option<String> {
         // To look for a text is much faster than to parse.
         let may_be_asked_for =
             self.texts().iter().all(|any| any.iter().any(|it| line.contains(it)));

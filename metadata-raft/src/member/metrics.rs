@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::clock::unix_ms;
 use crate::cluster::nodes::Nodes;
 use crate::context::MemberContext;
-use crate::raft::Leadership;
+use crate::raft::leadership::Leadership;
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::presence::{Moment, Presence};

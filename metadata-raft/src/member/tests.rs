@@ -34,7 +34,7 @@ use self::kit::{
 use super::*;
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::GroupError;
-use crate::raft::{LogId, StoredMembership, Vote};
+use crate::storage::types::{LogId, StoredMembership, Vote};
 use crate::rpc::login::opaque::SetupError;
 use crate::storage::codec::{decode_log_id, encode_vote};
 use crate::storage::snapshot::{Header, stream};

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
-use crate::raft::{LogId, TypeConfig, Vote};
+use crate::storage::types::{LogId, TypeConfig, Vote};
 
 /// How long entries may take to arrive, on a line that does not lose them, besides the time for their bytes.
 const ARRIVED_WITHIN: Duration = Duration::from_secs(1);
@@ -112,7 +112,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::raft::Entry;
+    use crate::storage::types::Entry;
 
     fn request(upto: u64) -> Request {
         let id = |index| LogId::new(CommittedLeaderId::new(1, 1), index);

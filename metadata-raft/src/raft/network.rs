@@ -32,7 +32,7 @@ use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::silence::Silence;
 use crate::raft::appends::Appends;
-use crate::raft::{LogId, Raft, Snapshot, TypeConfig, Vote};
+use crate::storage::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 use crate::storage::codec::{
     decode_append_answer, decode_vote, decode_vote_answer, encode_append, encode_vote_request,
 };

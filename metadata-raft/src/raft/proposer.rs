@@ -18,7 +18,8 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::clock::readings;
 use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
-use crate::raft::{Leadership, Proposal, Replies};
+use crate::raft::leadership::Leadership;
+use crate::storage::types::{Proposal, Replies};
 
 /// Commands that may wait.
 const WAITING_MAX: usize = 1024;

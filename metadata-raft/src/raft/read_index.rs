@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::cluster::member_channels::MemberChannels;
 #[cfg(test)]
 use crate::member::simulation::{Flaw, flawed};
-use crate::raft::Leadership;
+use crate::raft::leadership::Leadership;
 use crate::storage::store::{Store, View};
 
 /// Requests that may wait, for a confirmation or for their turn.

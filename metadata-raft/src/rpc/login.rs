@@ -32,7 +32,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{ROLE, latest_descriptor};
-use crate::context::{MemberContext, Route, invalid, reading, store_failed};
+use crate::context::{MemberContext, Route, reading};
+use crate::context::status::{invalid, store_failed};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::login::opaque::{Attempt, CredentialId, Opaque, has_credential};

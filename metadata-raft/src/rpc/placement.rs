@@ -16,7 +16,7 @@ use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::cluster::group::Group;
-use crate::context::{invalid, store_failed};
+use crate::context::status::{invalid, store_failed};
 use crate::storage::store::View;
 
 /// The most rows in one answer.

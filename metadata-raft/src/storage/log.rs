@@ -18,7 +18,7 @@ use rocksdb::WriteBatch;
 
 #[cfg(test)]
 use crate::member::simulation::{Flaw, flawed};
-use crate::raft::{Entry, LogId, StorageError, TypeConfig, Vote};
+use crate::storage::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::storage::codec::{
     decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote,
 };

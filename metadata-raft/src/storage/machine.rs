@@ -23,9 +23,7 @@ use rocksdb::WriteBatch;
 
 #[cfg(test)]
 use crate::member::simulation::{self, Flaw, flawed, forget_tombstones};
-use crate::raft::{
-    Entry, LogId, Replies, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
-};
+use crate::storage::types::{Entry, LogId, Replies, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
 use crate::storage::log::{blocking, read_error, write_error};
 use crate::storage::snapshot::SnapshotData;

@@ -15,7 +15,7 @@ use coffer_model::hash::Hash;
 use coffer_model::id::ClusterId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::raft::{LogId, SnapshotMeta, StoredMembership, Vote};
+use crate::storage::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::storage::codec::{LogIdForm, StoredMembershipForm, VoteForm};
 use crate::storage::store::{Staging, Store, StoreError, View};
 

@@ -49,7 +49,7 @@ pub use self::failure::StoreError;
 use self::first_keys::FirstKeys;
 use self::mark::DurableMark;
 use self::options::{block_cache, column_options, database_options, has_large_values};
-use crate::raft::{LogId, StoredMembership};
+use crate::storage::types::{LogId, StoredMembership};
 use crate::storage::codec::{
     decode_generation, decode_log_id, encode_flag, encode_generation, encode_log_id,
     encode_membership,

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::LogLimits;
-use crate::raft::Raft;
+use crate::storage::types::Raft;
 use crate::storage::log::LogStore;
 
 /// While a member is sent a snapshot, what comes after that is kept for it, up to so many times what the log may

@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::MemberContext;
-use crate::raft::Vote;
+use crate::storage::types::Vote;
 use crate::tasks::probe::Greeter;
 
 /// How long a stopping leader tries to have another member elected. After that it falls silent, which costs as much.

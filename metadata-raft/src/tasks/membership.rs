@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::group::latest_descriptor;
 use crate::context::MemberContext;
-use crate::raft::Membership;
+use crate::storage::types::Membership;
 use crate::raft::read_index::Reads;
 use crate::threads::blocking;
 

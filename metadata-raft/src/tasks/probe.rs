@@ -19,7 +19,8 @@ use tonic::{Code, Status};
 
 use crate::cluster::disk_space::Volume;
 use crate::cluster::liveness::Seat;
-use crate::context::{MemberContext, stopping, store_failed};
+use crate::context::MemberContext;
+use crate::context::status::{stopping, store_failed};
 use crate::raft::divergence::{Comparison, compare, newest};
 use crate::raft::read_index::Reads;
 use crate::threads::blocking;

@@ -11,7 +11,7 @@ use coffer_model::id::{InodeId, MemberId, NameTag, PrincipalId};
 use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
-use crate::context::invalid;
+use crate::context::status::invalid;
 use crate::storage::store::View;
 
 /// Views kept for listings. Each keeps compaction from dropping what it still sees.

@@ -17,7 +17,7 @@ use coffer_service::observe::audit::Act;
 use tonic::Status;
 
 use crate::cluster::group::Group;
-use crate::context::{invalid, store_failed};
+use crate::context::status::{invalid, store_failed};
 use crate::rpc::acts;
 
 /// What a leaf or an entry costs in an answer beside its bytes, generously.

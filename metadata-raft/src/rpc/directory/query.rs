@@ -14,7 +14,7 @@ use coffer_proto::{
 };
 use tonic::Status;
 
-use crate::context::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_refused, store_failed};
 use crate::rpc::directory::ANSWER_BYTES_MAX;
 use crate::rpc::directory::proofs::Answers;
 

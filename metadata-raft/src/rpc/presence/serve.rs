@@ -30,7 +30,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::{About, FileVersion, Moment, Peer, Presence};
-use crate::context::{MemberContext, Route, authorised, busy, invalid, reading, store_failed};
+use crate::context::{MemberContext, Route, authorised, reading};
+use crate::context::status::{busy, invalid, store_failed};
 use crate::raft::read_index::Reads;
 use crate::rpc::placement::look_up;
 use crate::storage::store::View;
@@ -247,7 +248,7 @@ fn is_logged_in(view: &View, peer: &Peer) -> Result<bool, Status> {
 }
 
 fn name_of(view: &View, user: &PrincipalId) -> Result<String, Status> {
-    let found = query::principal(view, user).map_err(crate::context::query_refused)?;
+    let found = query::principal(view, user).map_err(crate::context::status::query_refused)?;
     Ok(found.map(|found| found.name).unwrap_or_default())
 }
 

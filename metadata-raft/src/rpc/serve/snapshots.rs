@@ -11,8 +11,9 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::denied;
-use crate::context::{MemberContext, reading, stopping};
-use crate::raft::Snapshot;
+use crate::context::{MemberContext, reading};
+use crate::context::status::stopping;
+use crate::storage::types::Snapshot;
 use crate::storage::codec::encode_vote;
 use crate::storage::snapshot::{Header, Received, Receiving, SnapshotData, SnapshotError};
 use crate::storage::store::Store;

@@ -14,7 +14,7 @@ use tempfile::TempDir;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::raft::Membership;
+use crate::storage::types::Membership;
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id};
 use crate::storage::store::{Meta, Sync, WriteFault, all_rows};
 

@@ -17,7 +17,7 @@ use coffer_metadata_core::Command;
 use coffer_model::log::SystemOp;
 
 use super::*;
-use crate::raft::{Entry, LogId, Proposal, StorageError, TypeConfig, Vote};
+use crate::storage::types::{Entry, LogId, Proposal, StorageError, TypeConfig, Vote};
 use crate::storage::log::LogStore;
 use crate::storage::machine::{Machine, PreparedCache};
 

@@ -18,7 +18,7 @@ use super::faults::{self, Kind, Planned, Present, slow_disks};
 use super::group::{Files, Group, HOSTS, MEMBERS};
 use super::oracle::{self, Rows};
 use super::{Flaw, PRESENT, Simulation};
-use crate::raft::LogId;
+use crate::storage::types::LogId;
 use crate::storage::codec::{decode_entry, decode_log_id};
 use crate::storage::store::{Meta, View, all_rows};
 use crate::storage::truncation::LogPolicy;

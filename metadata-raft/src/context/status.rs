@@ -1,0 +1,63 @@
+//! The gRPC statuses with which a member rejects a call.
+
+
+use std::time::Duration;
+
+use coffer_metadata_core::query::QueryError;
+use coffer_metadata_core::TableError;
+use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::status_with_retry;
+use tonic::Code;
+use tonic::Status;
+
+pub(crate) fn busy() -> Status {
+    let text = "the metadata group has more to do than it can take; try again shortly";
+    status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
+}
+
+pub(crate) fn stopping() -> Status {
+    let text = "this metadata member is stopping; try again";
+    status_with_retry(Code::Unavailable, "STOPPING", text, &[], ELECTION_RETRY)
+}
+
+pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
+    status(Code::InvalidArgument, reason, text, &[])
+}
+
+/// The store could not be read. Where the disk failed this member ends for it, and the others have what it had.
+pub(crate) fn store_failed(error: TableError) -> Status {
+    tracing::error!(%error, "the metadata store could not be read");
+    let text = "the store of this metadata member cannot be read; try another one";
+    status(Code::Unavailable, "STORE_FAILED", text, &[])
+}
+
+pub(crate) fn query_refused(error: QueryError) -> Status {
+    match error {
+        QueryError::Store(error) => store_failed(error),
+        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "not allowed", &[]),
+        QueryError::NotFound => {
+            status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
+        }
+        QueryError::NotADirectory => {
+            status(Code::FailedPrecondition, "NOT_A_DIRECTORY", "not a directory", &[])
+        }
+        QueryError::NoHistory { since } => {
+            let facts = [("history_since", since.unwrap_or_default().to_string())];
+            let text = match since {
+                Some(_) => "nothing is kept of that moment",
+                None => "the cluster is getting ready to read past moments; try again in a minute",
+            };
+            status(Code::FailedPrecondition, "NO_HISTORY", text, &facts)
+        }
+        QueryError::Invalid(what) => invalid("INVALID", what),
+    }
+}
+
+/// When to come back where too much waits.
+const BUSY_RETRY: Duration = Duration::from_millis(100);
+
+/// When to come back where nobody leads: an election takes longer where a leader was lost, and no longer than this
+/// where it handed over.
+pub(crate) const ELECTION_RETRY: Duration = Duration::from_millis(100);
+
+
