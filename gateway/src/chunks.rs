@@ -1,5 +1,5 @@
 //! Chunks: what a caller may do is checked and bounded here; how they are spread over storage nodes stands
-//! in `coffer_spread`. The client hashes again what it gets, for it has no reason to believe this process.
+//! in `coffer_replication`. The client hashes again what it gets, for it has no reason to believe this process.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use coffer_service::grpc::status::{status, status_with_retry};
 use coffer_service::observe::audit::note;
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_spread::{Check, Failure, Spread};
+use coffer_replication::{Check, Failure, Spread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status};
 

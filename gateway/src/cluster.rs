@@ -13,7 +13,7 @@ use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::status::status;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
-use coffer_spread::{Connections, Node, View};
+use coffer_replication::{Connections, Node, View};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 

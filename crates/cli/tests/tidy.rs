@@ -20,7 +20,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "coffer-authority",
         &["coffer-model", "coffer-proto", "coffer-service", "coffer-metadata-core", "coffer-join"],
     ),
-    ("coffer-operator", &[]),
+    ("coffer-kubernetes", &[]),
     ("coffer-discovery", &["coffer-model"]),
     (
         "coffer-peer",
@@ -42,10 +42,10 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "coffer-metadata-raft",
         &["coffer-model", "coffer-proto", "coffer-service", "coffer-metadata-core", "coffer-join"],
     ),
-    ("coffer-spread", &["coffer-model", "coffer-proto", "coffer-service"]),
+    ("coffer-replication", &["coffer-model", "coffer-proto", "coffer-service"]),
     (
         "coffer-client",
-        &["coffer-model", "coffer-crypto", "coffer-proto", "coffer-service", "coffer-spread"],
+        &["coffer-model", "coffer-crypto", "coffer-proto", "coffer-service", "coffer-replication"],
     ),
     (
         "coffer-gateway",
@@ -53,7 +53,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "coffer-model",
             "coffer-proto",
             "coffer-service",
-            "coffer-spread",
+            "coffer-replication",
             "coffer-client",
             "coffer-discovery",
         ],
@@ -254,7 +254,7 @@ fn every_reason_of_a_refusal_is_listed() {
         "storage-node/src",
         "metadata-raft/src",
         "gateway/src",
-        "crates/spread/src",
+        "crates/replication/src",
         "crates/tickets/src",
         "crates/peer/src",
     ] {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use coffer_authority::EnrolError;
 use coffer_client::ClientError;
 use coffer_model::proposal::ProposalError;
-use coffer_operator::PrepareError;
+use coffer_kubernetes::PrepareError;
 use coffer_service::config::ConfigError;
 use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;

@@ -25,7 +25,7 @@ use coffer_service::grpc::status::status;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::client_config_without_certificate;
 use coffer_service::tls::process_id::ProcessId;
-use coffer_spread::{Check, Connections, Failure, Node, Spread, View};
+use coffer_replication::{Check, Connections, Failure, Node, Spread, View};
 use futures_util::future::join_all;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;

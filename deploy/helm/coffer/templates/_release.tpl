@@ -1,4 +1,4 @@
-{{/* What the release is, for the Job that looks before anything is changed (crates/operator/src/release.rs). */}}
+{{/* What the release is, for the Job that looks before anything is changed (crates/kubernetes/src/release.rs). */}}
 
 {{/* Values that are used when the cluster is founded, and not later: what each is, and how the same is changed in a cluster that
      runs. The Job refuses a change of them. They stand on the authority's StatefulSet, from where it knows the former ones. */}}

@@ -10,7 +10,7 @@ use coffer_client::{Authority, Endpoint, StateDir};
 use coffer_client::{AccountOptions, Administration, ClientError, Engine, PutOptions, Session};
 use coffer_join::token::JoinToken;
 use coffer_model::name::{RemotePath, UserName};
-use coffer_operator::{Ensured, Registration, Release, prepare};
+use coffer_kubernetes::{Ensured, Registration, Release, prepare};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::identity::ProcessIdentity;
