@@ -7,7 +7,7 @@ use coffer_proto::v1::admin_service_server::AdminService;
 use coffer_service::observe::audit::{note, note_of};
 use tonic::{Request, Response, Status};
 
-use crate::members::{Members, note_user};
+use crate::members::Members;
 
 #[tonic::async_trait]
 impl AdminService for Members {
@@ -64,7 +64,7 @@ impl AdminService for Members {
             AdminServiceClient::new(channel).find_home(passed.request()).await
         });
         let answer = answer.await?;
-        note_user(&note, &name);
+        note.user(&name);
         Ok(answer)
     }
 }

@@ -20,10 +20,10 @@ use coffer_service::process::shutdown::Shutdown;
 use coffer_replication::{Check, Failure, Spread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status};
+use coffer_files_api::Served;
 
 use crate::authenticator::Authenticator;
 use crate::cluster::Cluster;
-use crate::served::Served;
 
 /// What a caller is told to wait when too much is under way.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);

@@ -13,7 +13,7 @@ mod authenticator;
 mod chunks;
 mod cluster;
 mod config;
-mod files;
+mod in_process;
 mod members;
 mod peers;
 mod readiness;

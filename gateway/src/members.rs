@@ -259,10 +259,6 @@ fn is_of_another_time(refused: &Status) -> bool {
     reason_of(refused).is_some_and(|reason| reason.code == PROOF_EXPIRED)
 }
 
-/// Says in the audit log which user a call was about. Only somebody who is there is named: people type passwords as names.
-pub(crate) fn note_user(note: &Note, name: &str) {
-    note.add(|subject| subject.object = Some(format!("user {name}")));
-}
 
 /// The certificate a process must show.
 pub(crate) fn peer(role: &str, id: [u8; 16]) -> ProcessId {
@@ -379,7 +375,7 @@ impl LoginService for Members {
             LoginServiceClient::new(channel).get_keyring(message.clone()).await
         });
         let answer = answer.await?;
-        note_user(&note, &message.name);
+        note.user(&message.name);
         Ok(answer)
     }
 

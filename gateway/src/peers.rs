@@ -14,8 +14,8 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
+use coffer_files_api::Files;
 
-use crate::files::Files;
 use crate::members::Members;
 
 /// Who comes and goes, as it happens.

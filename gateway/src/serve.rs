@@ -31,19 +31,20 @@ use tokio::net::TcpListener;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::{Layer, ServiceBuilder};
+use coffer_files_api::Files;
 
 use crate::audit;
 use crate::authenticator::Authenticator;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::files::Files;
 use crate::members::Members;
 use crate::peers::PeerCalls;
 use crate::readiness::Readiness;
 use crate::served::AllServed;
 use crate::status::ClusterCalls;
 use crate::unreadable::explained;
+use crate::in_process::engine;
 
 /// The role of a gateway, in its logs, its audit log and its traces.
 pub const ROLE: &str = "gateway";
@@ -206,7 +207,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     chunks.show_in(&metrics);
     let chunks = Arc::new(chunks);
     let (of_members, of_chunks) = (Arc::clone(&members), Arc::clone(&chunks));
-    let files = Arc::new(Files::new(cluster_id, signed, of_members, of_chunks, files));
+    let files = Arc::new(Files::new(engine(cluster_id, signed, of_members, of_chunks), files));
     files.show_in(&metrics);
     shutdown.spawn("wipe idle sessions", Arc::clone(&files).sweep(shutdown.clone()));
     let directory = DirectoryServiceServer::from_arc(Arc::clone(&members))

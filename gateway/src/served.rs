@@ -3,26 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use coffer_files_api::Served;
 use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
-
-/// Bytes of one API.
-#[derive(Default)]
-pub(crate) struct Served {
-    taken: AtomicU64,
-    given: AtomicU64,
-}
-
-impl Served {
-    /// Content that came.
-    pub(crate) fn take(&self, bytes: usize) {
-        self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    /// Content that went.
-    pub(crate) fn give(&self, bytes: usize) {
-        self.given.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-}
 
 /// Bytes of both APIs.
 #[derive(Clone, Default)]

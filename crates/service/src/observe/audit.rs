@@ -190,6 +190,11 @@ pub(crate) struct Noted {
 }
 
 impl Note {
+    /// Names the user that a call is about. Pass only existing users: people type passwords as names.
+    pub fn user(&self, name: &str) {
+        self.add(|subject| subject.object = Some(format!("user {name}")));
+    }
+
     fn with(&self, add: impl FnOnce(&mut Noted)) {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }

@@ -47,7 +47,8 @@ fn message(message: Message) -> pb::Message {
 }
 
 impl Files {
-    pub(crate) async fn list_peers(
+    /// Handles `PeersService.ListPeers`.
+    pub async fn list_peers(
         &self,
         request: Request<pb::ListPeersRequest>,
     ) -> Result<Response<pb::ListPeersResponse>, Status> {
@@ -56,7 +57,8 @@ impl Files {
         page.map(Response::new).map_err(|error| self.refused(&call.hash, &error))
     }
 
-    pub(crate) async fn watch_peers(
+    /// Handles `PeersService.WatchPeers`.
+    pub async fn watch_peers(
         &self,
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
@@ -65,7 +67,8 @@ impl Files {
         Ok(Response::new(events.map_err(|error| self.refused(&call.hash, &error))?))
     }
 
-    pub(crate) async fn publish(
+    /// Handles `PeersService.Publish`.
+    pub async fn publish(
         &self,
         request: Request<pb::PublishRequest>,
     ) -> Result<Response<pb::PublishResponse>, Status> {
@@ -91,7 +94,8 @@ impl Files {
         Ok(Response::new(pb::PublishResponse { path, names, removed }))
     }
 
-    pub(crate) async fn unpublish(
+    /// Handles `PeersService.Unpublish`.
+    pub async fn unpublish(
         &self,
         request: Request<pb::UnpublishRequest>,
     ) -> Result<Response<pb::UnpublishResponse>, Status> {
@@ -101,7 +105,8 @@ impl Files {
         Ok(Response::new(pb::UnpublishResponse {}))
     }
 
-    pub(crate) async fn search(
+    /// Handles `PeersService.Search`.
+    pub async fn search(
         &self,
         request: Request<pb::SearchRequest>,
     ) -> Result<Response<pb::SearchResponse>, Status> {
@@ -119,7 +124,8 @@ impl Files {
         }))
     }
 
-    pub(crate) async fn send_message(
+    /// Handles `PeersService.SendMessage`.
+    pub async fn send_message(
         &self,
         request: Request<pb::SendMessageRequest>,
     ) -> Result<Response<pb::SendMessageResponse>, Status> {
@@ -144,7 +150,8 @@ impl Files {
         Ok(Response::new(pb::SendMessageResponse { number }))
     }
 
-    pub(crate) async fn list_messages(
+    /// Handles `PeersService.ListMessages`.
+    pub async fn list_messages(
         &self,
         request: Request<pb::ListMessagesRequest>,
     ) -> Result<Response<pb::ListMessagesResponse>, Status> {

@@ -17,22 +17,38 @@ use coffer_proto::v1::login_service_server::LoginService;
 use coffer_service::grpc::status::{reason_of, status};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
+use coffer_client::Engine;
+use coffer_client::Pinned;
+use coffer_client::StateDir;
+use coffer_model::id::ClusterId;
+use coffer_model::descriptor::SignedDescriptor;
 
 use crate::chunks::Chunks;
 use crate::members::Members;
 
+/// The client engine for the files API. It keeps nothing of a user on this machine's disk.
+pub(crate) fn engine(cluster: ClusterId, descriptor: SignedDescriptor, members: Arc<Members>, chunks: Arc<Chunks>) -> Engine {
+    // There is no connection, and so no server to authenticate.
+    let pinned = Pinned {
+        cluster,
+        server: String::new(),
+        server_name: String::new(),
+        authorities: Vec::new(),
+        descriptor,
+        successors: Vec::new(),
+    };
+    let transport = InProcess { members, chunks, repeats: Repeats::default() };
+    Engine::over(Arc::new(transport), pinned, StateDir::nowhere())
+}
+
 /// This gateway's own sealed API.
-pub(crate) struct InProcess {
+struct InProcess {
     members: Arc<Members>,
     chunks: Arc<Chunks>,
     repeats: Repeats,
 }
 
 impl InProcess {
-    pub(crate) fn new(members: Arc<Members>, chunks: Arc<Chunks>) -> Self {
-        Self { members, chunks, repeats: Repeats::default() }
-    }
-
     async fn call<M: Clone, R, F>(
         &self,
         session: Option<&Credentials>,

@@ -1,6 +1,5 @@
-//! The files API: plaintext for users in gateway custody, and the only place in a server where there is
-//! any. The gateway runs the very engine that the command line runs, over its own sealed API; there is
-//! no second path to data.
+//! The files API: gRPC services that take and return plaintext. They run the same client engine as the command line,
+//! over the [`Engine`] that the host supplies: a gateway for users in gateway custody, or a process on the user's machine.
 //!
 //! What is here turns messages into calls of the engine and back. Keys are in [`sessions`], bounds in
 //! [`limits`], the queues before them in [`places`]. Passwords, tokens, paths and content appear in no log line, refusal or metric.
@@ -15,7 +14,7 @@ mod peers;
 mod permissions;
 mod places;
 mod sessions;
-mod transport;
+mod traffic;
 mod uploads;
 
 use std::sync::{Arc, Mutex, PoisonError};
@@ -47,20 +46,17 @@ use prost_types::Timestamp;
 use tonic::{Code, Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
 
-use crate::chunks::Chunks;
-use crate::files::answers::{
+use crate::answers::{
     access_effects, entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path,
     timestamp_ms, trash_item, user_name, verification_failures, version, written,
 };
-use crate::files::digest::{PassingDigest, sha256_of};
-use crate::files::find::{Wanted, find};
-use crate::files::limits::{Limits, network};
-use crate::files::places::Place;
-use crate::files::sessions::Sessions;
-use crate::files::transport::InProcess;
-use crate::files::uploads::{Owner, Uploads};
-use crate::members::{Members, note_user};
-use crate::served::Served;
+use crate::digest::{PassingDigest, sha256_of};
+use crate::find::{Wanted, find};
+use crate::limits::{Limits, network};
+use crate::places::Place;
+use crate::sessions::Sessions;
+use crate::uploads::{Owner, Uploads};
+pub use crate::traffic::Served;
 
 /// Names or versions on a page where the caller does not say.
 const PAGE_SIZE: u32 = 200;
@@ -78,8 +74,8 @@ const LINK_TARGET_BYTES_MAX: usize = 4095;
 /// The longest name of a put.
 const REQUEST_ID_BYTES_MAX: usize = 64;
 
-/// The files API of this gateway.
-pub(crate) struct Files {
+/// Implements `FilesService`, `PermissionsService` and the plaintext calls of `PeersService`.
+pub struct Files {
     sessions: Sessions,
     uploads: Uploads,
     limits: Limits,
@@ -95,31 +91,14 @@ struct Call<M> {
 }
 
 impl Files {
-    pub(crate) fn new(
-        cluster: ClusterId,
-        descriptor: SignedDescriptor,
-        members: Arc<Members>,
-        chunks: Arc<Chunks>,
-        served: Arc<Served>,
-    ) -> Self {
-        // There is no connection to this cluster, so there is no server to be told from another.
-        let pinned = Pinned {
-            cluster,
-            server: String::new(),
-            server_name: String::new(),
-            authorities: Vec::new(),
-            descriptor,
-            successors: Vec::new(),
-        };
-        let transport = Arc::new(InProcess::new(members, chunks));
-        // Nothing of a user is remembered on this machine's disk.
-        let engine = Engine::over(transport, pinned, StateDir::nowhere());
+    /// Serves the users of the cluster that `engine` reaches, and counts their content in `served`.
+    pub fn new(engine: Engine, served: Arc<Served>) -> Self {
         let (uploads, limits) = (Uploads::new(), Limits::new());
         Self { sessions: Sessions::new(engine), uploads, limits, served }
     }
 
     /// Shows in the metrics how much of each bound is used.
-    pub(crate) fn show_in(self: &Arc<Self>, metrics: &Metrics) {
+    pub fn show_in(self: &Arc<Self>, metrics: &Metrics) {
         self.limits.show_in(metrics);
         self.uploads.show_in(metrics);
         let files = Arc::downgrade(self);
@@ -129,7 +108,7 @@ impl Files {
     }
 
     /// Wipes what is idle, until shutdown.
-    pub(crate) async fn sweep(self: Arc<Self>, shutdown: Shutdown) {
+    pub async fn sweep(self: Arc<Self>, shutdown: Shutdown) {
         loop {
             tokio::select! {
                 () = shutdown.cancelled() => return,
@@ -230,7 +209,7 @@ impl Files {
     /// A session that was begun, for who began it.
     fn begun(&self, begun: &CustodySession, name: &UserName, about: &Note) -> pb::SessionToken {
         self.sessions.begun(begun);
-        note_user(about, name.as_str());
+        about.user(name.as_str());
         about.add(|subject| {
             subject.session = Some(begun.token.session().as_hash().to_string());
             subject.principal = Some(begun.session.principal().to_string());
