@@ -18,7 +18,6 @@ mod tasks;
 mod threads;
 
 pub use crate::cluster::group::{GroupError, ROLE, member_id};
-pub use crate::rpc::login::opaque::{SetupError, new_opaque_setup};
 pub use crate::storage::store::StoreError;
 pub use config::{Config, LogLimits, Timing, read_config};
-pub use member::{InitError, MemberError, init, run};
+pub use member::{MemberError, run};

@@ -42,7 +42,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::Layer;
 
-pub use self::error::{InitError, MemberError};
+pub use self::error::MemberError;
 use self::leading::Leading;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, sweep, sync_mark};
@@ -111,12 +111,6 @@ const QUIET: [&str; 17] = [
 /// Entries in one message to another member; their bytes have a bound of their own.
 const APPEND_ENTRIES_MAX: u64 = 64;
 
-/// Prepares the volume of a new member and says who it is, so that an administrator can name it in the
-/// descriptor and have a certificate made for it. Doing it again gives the same answer.
-pub fn init(data_dir: &Path) -> Result<(MemberId, PublicKey), InitError> {
-    let identity = ProcessIdentity::load_or_create(data_dir, ROLE, None)?;
-    Ok((member_id(&identity), identity.public_key()))
-}
 
 /// Runs a member until `shutdown`, or until it cannot go on.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> {

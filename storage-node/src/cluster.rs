@@ -20,9 +20,11 @@ use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
+use coffer_join::volume::DESCRIPTORS;
+use coffer_join::volume::descriptor_name;
 
 /// Where the descriptors after the first stand on the volume.
-pub(crate) const FOLDER: &str = "descriptors";
+pub(crate) const FOLDER: &str = DESCRIPTORS;
 
 /// Why something that members said of the cluster was not taken up.
 #[derive(Debug, thiserror::Error)]
@@ -96,7 +98,7 @@ impl Cluster {
         create_private_dir(&folder)?;
         let mut followed = Followed::new(first);
         while let Some(number) = followed.descriptor.number.checked_add(1) {
-            let bytes = match std::fs::read(folder.join(file_name(number))) {
+            let bytes = match std::fs::read(folder.join(descriptor_name(number))) {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error.into()),
@@ -158,7 +160,7 @@ impl Cluster {
             step(&mut followed, bytes, &self.id)?;
             let next = followed.descriptor.clone();
             // First on the volume: a node that was taken out must not serve again after a restart.
-            write_atomically(&self.folder.join(file_name(next.number)), bytes, PRIVATE_FILE)?;
+            write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
             tracing::info!(number = next.number, "another descriptor is in force");
             *self.followed() = followed;
             let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
@@ -197,25 +199,12 @@ impl Cluster {
     }
 }
 
-/// Gives the volume of a new node the signed descriptors after the first: it is named in one of them, and
-/// starts only if it is.
-pub fn install_descriptors(data_dir: &Path, successors: &[Vec<u8>]) -> io::Result<()> {
-    let folder = data_dir.join(FOLDER);
-    create_private_dir(&folder)?;
-    for (number, signed) in (1..).zip(successors) {
-        write_atomically(&folder.join(file_name(number)), signed, PRIVATE_FILE)?;
-    }
-    Ok(())
-}
 
 fn step(followed: &mut Followed, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
     followed.step(cluster, &signed)
 }
 
-fn file_name(number: u64) -> String {
-    format!("{number:016}")
-}
 
 #[cfg(test)]
 mod tests;

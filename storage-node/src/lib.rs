@@ -31,6 +31,5 @@ mod serve;
 mod simulation;
 mod store;
 
-pub use cluster::install_descriptors;
 pub use config::{ClientPort, Config, read_config};
-pub use run::{Error, ROLE, init, run};
+pub use run::{Error, ROLE, run};

@@ -49,7 +49,7 @@ use crate::store::{Owner, Sizes, Store, StoreError};
 use coffer_tickets::Sessions;
 
 /// The role in a storage node's certificate and on its volume.
-pub const ROLE: &str = "storage";
+pub const ROLE: &str = coffer_join::volume::STORAGE;
 
 const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// How long what is under way at shutdown may take.
@@ -113,12 +113,6 @@ pub enum Error {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// The id and key of the node whose volume is `data_dir`; made if it has none yet.
-pub fn init(data_dir: &Path) -> Result<(NodeId, PublicKey), Error> {
-    let identity =
-        ProcessIdentity::load_or_create(data_dir, ROLE, None).map_err(Error::Identity)?;
-    Ok((NodeId::from_bytes(*identity.id()), identity.public_key()))
-}
 
 /// Runs a storage node until `shutdown`.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
@@ -238,7 +232,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         Error::Listen { address: config.health_listen.unwrap_or(config.listen), source }
     })?;
     match joined {
-        Ok(successors) => cluster::install_descriptors(&config.data_dir, &successors)
+        Ok(successors) => coffer_join::volume::install_descriptors(&config.data_dir, &successors)
             .map(|()| true)
             .map_err(|error| Error::Descriptors(error.to_string())),
         Err(JoinError::Dismissed) => Err(Error::NotNamed(id)),

@@ -6,6 +6,7 @@
 //! so whoever sees the request can use it for nothing else.
 
 pub mod token;
+pub mod volume;
 
 use std::future::Future;
 use std::sync::Arc;

@@ -19,7 +19,7 @@ use crate::cluster::clock::Clock;
 use crate::config::Config;
 
 /// A metadata member's role, as it stands in its certificate and on its volume.
-pub const ROLE: &str = "metadata";
+pub const ROLE: &str = coffer_join::volume::METADATA;
 /// A storage node's role, as it stands in its certificate.
 pub(crate) const STORAGE_ROLE: &str = "storage";
 /// A descriptor or a layout longer than this is not one.

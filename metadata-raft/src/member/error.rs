@@ -11,15 +11,11 @@ use coffer_service::grpc::watch::WatchError;
 use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::ProcessId;
+use coffer_login::SetupError;
 
 use crate::cluster::group::GroupError;
-use crate::rpc::login::opaque::SetupError;
 use crate::storage::store::StoreError;
 
-/// Why a volume was not prepared.
-#[derive(Debug, thiserror::Error)]
-#[error("cannot prepare the volume of a metadata member")]
-pub struct InitError(#[from] IdentityError);
 
 /// Why a member did not start, or ended.
 #[derive(Debug, thiserror::Error)]

@@ -26,6 +26,8 @@ use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use coffer_service::tls::read_certificates;
 use coffer_simulation::copy_dir;
 use tonic::{Code, Request, Status};
+use coffer_login::SetupError;
+use coffer_join::volume::init_member;
 
 use self::kit::{
     Draft, Key, LONG, TestGroup, User, chunk_id, directory, eventually, member_client, node_id,
@@ -35,7 +37,6 @@ use super::*;
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::GroupError;
 use crate::storage::types::{LogId, StoredMembership, Vote};
-use crate::rpc::login::opaque::SetupError;
 use crate::storage::codec::{decode_log_id, encode_vote};
 use crate::storage::snapshot::{Header, stream};
 use crate::storage::store::{Meta, View, WriteFault, all_rows};
@@ -1376,8 +1377,8 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
 #[test]
 fn a_members_id_is_the_beginning_of_its_volumes_id() {
     let dir = tempfile::tempdir().unwrap();
-    let (id, key) = init(dir.path()).unwrap();
-    assert_eq!(init(dir.path()).unwrap(), (id, key));
+    let (id, key) = init_member(dir.path()).unwrap();
+    assert_eq!(init_member(dir.path()).unwrap(), (id, key));
     let identity = ProcessIdentity::load_or_create(dir.path(), ROLE, None).unwrap();
     assert_eq!(id.as_u64().to_le_bytes(), identity.id()[..8]);
     // Nothing of this is guessed: the names used above are spelt out once.

@@ -4,7 +4,6 @@
 //! attacker can try one password against a record. So it is the first steps that are counted (`guesses`), and a
 //! login that ends well is taken out of the count again.
 
-pub(crate) mod opaque;
 pub(crate) mod throttle;
 
 use std::collections::HashMap;
@@ -30,13 +29,16 @@ use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
+use coffer_login::Attempt;
+use coffer_login::CredentialId;
+use coffer_login::Opaque;
+use coffer_login::has_credential;
 
 use crate::cluster::group::{ROLE, latest_descriptor};
 use crate::context::{MemberContext, Route, reading};
 use crate::context::status::{invalid, store_failed};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
-use crate::rpc::login::opaque::{Attempt, CredentialId, Opaque, has_credential};
 use crate::rpc::login::throttle::Guesses;
 
 /// Logins between their two steps. One is a few hundred bytes.

@@ -37,6 +37,7 @@ use tokio::task::JoinHandle as Task;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
+use coffer_join::volume::init_node;
 
 use super::*;
 use crate::clock::{HOLD_MS, now_unix_ms};
@@ -452,7 +453,7 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let volume = |at: usize| dir.path().join(format!("node-{at}"));
-        let made: Vec<_> = (0..=SPARE).map(|at| init(&volume(at)).unwrap()).collect();
+        let made: Vec<_> = (0..=SPARE).map(|at| init_node(&volume(at)).unwrap()).collect();
         let descriptor = kit::descriptor(
             vec![kit::member(MEMBER, &member(), &address)],
             made.iter().map(|(id, key)| kit::storage_node(*id, *key)).collect(),
@@ -943,7 +944,7 @@ async fn a_node_that_starts_again_is_the_same_and_has_what_it_had() {
     let node = cluster.start(0).await;
     cluster.put(&node, 0, &chunks).await;
     node.stop().await;
-    let (id, key) = init(&cluster.volume(0)).unwrap();
+    let (id, key) = init_node(&cluster.volume(0)).unwrap();
     assert_eq!((id, Some(key)), (cluster.nodes[0], cluster.descriptor.node_key(id)));
     let node = cluster.start(0).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));

@@ -32,6 +32,8 @@ use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_proto::v1::RegisteredUser;
 use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use serde_json::json;
+use coffer_join::volume::init_node;
+use coffer_join::volume::init_member;
 
 use crate::provision::bootstrap::{self, Founded, Role};
 use crate::provision::machines::certificates;
@@ -94,11 +96,11 @@ pub(crate) enum VolumeRole {
 pub(crate) fn volume(global: &Global, role: VolumeRole, dir: &Path) -> Result<()> {
     let (id, key) = match role {
         VolumeRole::Storage => {
-            let (id, key) = coffer_storage_node::init(dir)?;
+            let (id, key) = init_node(dir)?;
             (id.to_string(), key)
         }
         VolumeRole::Metadata => {
-            let (id, key) = coffer_metadata_raft::init(dir)?;
+            let (id, key) = init_member(dir)?;
             (id.to_string(), key)
         }
     };

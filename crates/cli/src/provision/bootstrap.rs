@@ -26,6 +26,10 @@ use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{TlsFiles, read_certificates};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
+use coffer_join::volume::init_node;
+use coffer_join::volume::init_member;
+use coffer_join::volume::install_descriptors;
+use coffer_login::new_opaque_setup;
 
 use crate::command::admin::ADMINISTRATOR;
 use crate::provision::ports::reserve;
@@ -159,11 +163,11 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
         .context("there are too many processes")?;
     let (id, key) = match role {
         Role::Metadata => {
-            let (id, key) = coffer_metadata_raft::init(&data_dir(dir, &name))?;
+            let (id, key) = init_member(&data_dir(dir, &name))?;
             (id.to_string(), key)
         }
         Role::Storage => {
-            let (id, key) = coffer_storage_node::init(&data_dir(dir, &name))?;
+            let (id, key) = init_node(&data_dir(dir, &name))?;
             (id.to_string(), key)
         }
         Role::Gateway => bail!("a gateway needs no place in the descriptor"),
@@ -196,8 +200,8 @@ pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
     }
     let data = data_dir(dir, &process.name);
     let id = match process.role {
-        Role::Metadata => coffer_metadata_raft::init(&data)?.0.to_string(),
-        _ => coffer_storage_node::init(&data)?.0.to_string(),
+        Role::Metadata => init_member(&data)?.0.to_string(),
+        _ => init_node(&data)?.0.to_string(),
     };
     let process = Process { id, ..process.clone() };
     let peer = calling_process(dir, &process.name, process.role)?;
@@ -249,7 +253,7 @@ pub(crate) fn settle(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]
     });
     for process in &made {
         if process.role == Role::Storage {
-            coffer_storage_node::install_descriptors(&data_dir(dir, &process.name), successors)?;
+            install_descriptors(&data_dir(dir, &process.name), successors)?;
         }
     }
     founded.processes.retain(named);
@@ -319,7 +323,7 @@ impl Founder {
         let administrator = ProcessIdentity::load_or_create(&secret, ADMINISTRATOR, None)?;
         let authority = OneBoxCa::load_or_create(&secret)?;
         std::fs::write(authority_file(dir), authority.certificate_pem())?;
-        let opaque_setup = coffer_metadata_raft::new_opaque_setup();
+        let opaque_setup = new_opaque_setup();
         write_atomically(&secret.join(OPAQUE_FILE), &opaque_setup, PRIVATE_FILE)?;
         Ok(Self { dir: dir.to_owned(), administrator, authority, opaque_setup })
     }
@@ -359,7 +363,7 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
     let (mut processes, mut members, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
     for number in 1..=size.members {
         let name = format!("metadata-{number}");
-        let (id, key) = coffer_metadata_raft::init(&data_dir(dir, &name))?;
+        let (id, key) = init_member(&data_dir(dir, &name))?;
         let address = free_address(inside)?;
         members.push(Member { id, key, address: address.to_string() });
         let health = Some(free_address(inside)?);
@@ -369,7 +373,7 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
     }
     for number in 1..=size.nodes {
         let name = format!("storage-{number}");
-        let (id, key) = coffer_storage_node::init(&data_dir(dir, &name))?;
+        let (id, key) = init_node(&data_dir(dir, &name))?;
         let address = free_address(inside)?;
         nodes.push(StorageNode { id, key, zone: String::new(), weight: 1 });
         let id = id.to_string();

@@ -24,6 +24,8 @@ use anyhow::{Context, Result, bail, ensure};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use serde_json::json;
+use coffer_join::volume::init_node;
+use coffer_join::volume::init_member;
 
 use crate::provision::bootstrap::{
     CLUSTER_FILE, Founder, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
@@ -154,10 +156,10 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
         let home = dir.join(&machine.name);
         create_private_dir(&home)?;
         if number < members {
-            let (id, key) = coffer_metadata_raft::init(&volume(&home, Role::Metadata))?;
+            let (id, key) = init_member(&volume(&home, Role::Metadata))?;
             seats.push(Member { id, key, address: machine.at(port_of(Role::Metadata, port)) });
         }
-        let (id, key) = coffer_storage_node::init(&volume(&home, Role::Storage))?;
+        let (id, key) = init_node(&volume(&home, Role::Storage))?;
         nodes.push(StorageNode { id, key, zone: machine.name.clone(), weight: 1 });
     }
     let cluster = founder.sign(seats, nodes, !args.by_invite)?;

@@ -5,6 +5,7 @@ use coffer_model::id::NodeId;
 use coffer_model::signing::{Domain, PublicKey, Signer};
 use coffer_proto::internal::join_service_client::JoinServiceClient;
 use coffer_service::grpc::channel::Channel;
+use coffer_join::volume::init_member;
 
 use super::*;
 use crate::member::tests::kit::{Key, TestGroup, eventually, member_client, node_id};
@@ -375,7 +376,7 @@ async fn a_member_with_a_new_volume_takes_the_old_one_s_place() {
     scene.group.crash(0).await;
     let data = scene.group.configs[0].data_dir.clone();
     std::fs::rename(&data, scene.group.dir.path().join("lost")).unwrap();
-    let (new, _) = init(&data).unwrap();
+    let (new, _) = init_member(&data).unwrap();
     let peer = coffer_service::tls::identity::ProcessIdentity::recorded(&data).unwrap();
     let tls = scene.group.authority.issue_into(&scene.group.dir.path().join("tls-0"), &[], &peer);
     let token = scene.group.dir.path().join("token");

@@ -50,12 +50,13 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
+use coffer_login::new_opaque_setup;
+use coffer_join::volume::init_member;
 
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::ROLE;
 use crate::config::{Config, LogLimits, Timing};
-use crate::member::{ListenSocket, MemberError, Running, init};
-use crate::rpc::login::opaque::new_opaque_setup;
+use crate::member::{ListenSocket, MemberError, Running};
 use crate::storage::truncation::LogPolicy;
 
 /// Long enough for anything that is not stuck.
@@ -123,7 +124,7 @@ impl TestGroup {
         let admin = Key::of("admin");
         let (mut listeners, mut listed) = (Vec::new(), Vec::new());
         for number in 0..members {
-            let (id, key) = init(&dir.path().join(format!("data-{number}"))).unwrap();
+            let (id, key) = init_member(&dir.path().join(format!("data-{number}"))).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             listed.push(Member { id, key, address });
@@ -191,7 +192,7 @@ impl TestGroup {
     /// The files of one more member; no descriptor names it yet.
     pub(crate) async fn new_member(&mut self) -> Member {
         let number = self.configs.len();
-        let (id, key) = init(&self.dir.path().join(format!("data-{number}"))).unwrap();
+        let (id, key) = init_member(&self.dir.path().join(format!("data-{number}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut config = config_of(self.dir.path(), &self.authority, number, address);

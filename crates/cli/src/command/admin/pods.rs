@@ -17,6 +17,7 @@ use coffer_service::tls::identity::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use zeroize::Zeroizing;
+use coffer_login::new_opaque_setup;
 
 use crate::command::admin::{Operator, endpoint, invite};
 use crate::ui::args::Global;
@@ -73,7 +74,7 @@ pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -
     let mut add = |key: &str, bytes: Zeroizing<Vec<u8>>| contents.insert(key.to_owned(), bytes);
     let token = JoinToken::random()?;
     add("join-token", Zeroizing::new(token.to_text().as_bytes().to_vec()));
-    add(LOGIN_SECRETS, coffer_metadata_raft::new_opaque_setup());
+    add(LOGIN_SECRETS, new_opaque_setup());
     let account = Account { user: TEST_USER.to_owned(), password: random_password()? };
     add("test-account", Zeroizing::new(serde_json::to_vec(&account)?));
     if !args.authority_elsewhere {

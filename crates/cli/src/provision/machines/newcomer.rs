@@ -12,6 +12,9 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 use serde_json::json;
 use zeroize::Zeroizing;
+use coffer_join::volume::init_node;
+use coffer_join::volume::init_member;
+use coffer_join::volume::install_descriptors;
 
 use crate::command::admin::endpoint;
 use crate::provision::bootstrap::{
@@ -73,13 +76,13 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     let encoded = encode(&successors.to_vec());
     write_atomically(&site.home.join(SUCCESSORS_FILE), &encoded, PRIVATE_FILE)?;
     let data = volume(&site.home, Role::Storage);
-    let (id, key) = coffer_storage_node::init(&data)?;
-    coffer_storage_node::install_descriptors(&data, successors)?;
+    let (id, key) = init_node(&data)?;
+    install_descriptors(&data, successors)?;
     let node = seat(id.to_string(), key, Role::Storage);
     let mut roles = vec![Role::Storage, Role::Gateway];
     let mut member = None;
     if args.member {
-        let (id, key) = coffer_metadata_raft::init(&volume(&site.home, Role::Metadata))?;
+        let (id, key) = init_member(&volume(&site.home, Role::Metadata))?;
         member = Some(seat(id.to_string(), key, Role::Metadata));
         copy_into(&site.home.join(Role::Metadata.name()), &secret.join(OPAQUE_FILE))?;
         roles.push(Role::Metadata);

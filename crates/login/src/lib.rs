@@ -81,11 +81,11 @@ pub enum SetupError {
 
 /// What the client sent is not a message of the protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MalformedMessage;
+pub struct MalformedMessage;
 
 /// The proof does not fit the password that was registered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct WrongPassword;
+pub struct WrongPassword;
 
 /// Bytes of a credential id.
 const CREDENTIAL_BYTES: usize = 16;
@@ -95,16 +95,16 @@ const UPLOAD_BYTES: usize = 192;
 /// Tells the passwords of a user apart. The key that hardens a password is derived from the name and from this, and
 /// once the password has been changed, nobody is answered with the old key again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct CredentialId([u8; CREDENTIAL_BYTES]);
+pub struct CredentialId([u8; CREDENTIAL_BYTES]);
 
 impl CredentialId {
-    pub(crate) fn generate() -> Result<Self, getrandom::Error> {
+    pub fn generate() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; CREDENTIAL_BYTES];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
-    pub(crate) fn to_bytes(self) -> Vec<u8> {
+    pub fn to_bytes(self) -> Vec<u8> {
         self.0.to_vec()
     }
 }
@@ -120,7 +120,7 @@ fn split(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
 }
 
 /// Whether the password that a login record is of has a credential id.
-pub(crate) fn has_credential(record: &[u8]) -> bool {
+pub fn has_credential(record: &[u8]) -> bool {
     split(record).0.is_some()
 }
 
@@ -155,16 +155,16 @@ pub fn new_opaque_setup() -> Zeroizing<Vec<u8>> {
 }
 
 /// The server's secrets for login.
-pub(crate) struct Opaque {
+pub struct Opaque {
     setup: ServerSetup<Suite>,
     server_identifier: Vec<u8>,
 }
 
 /// A login between its two steps.
-pub(crate) struct Attempt(ServerLogin<Suite>);
+pub struct Attempt(ServerLogin<Suite>);
 
 impl Opaque {
-    pub(crate) fn read(path: &Path, cluster: &ClusterId) -> Result<Self, SetupError> {
+    pub fn read(path: &Path, cluster: &ClusterId) -> Result<Self, SetupError> {
         let failed = |source| SetupError::Read { path: path.to_owned(), source };
         let mode = std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;
         if mode & MODE_FORBIDDEN != 0 {
@@ -187,19 +187,19 @@ impl Opaque {
 
     /// What tells one setup from another and gives nothing away: members whose setups differ cannot
     /// log in each other's users.
-    pub(crate) fn fingerprint(&self) -> Hash {
+    pub fn fingerprint(&self) -> Hash {
         let key: &PublicKey<Ristretto255> = self.setup.keypair().public();
         Hash::of("coffer/v1/member/opaque-fingerprint", &key.serialize())
     }
 
     /// The key by which guesses are counted: the same on all members, and known to nobody else.
-    pub(crate) fn guess_key(&self) -> Hash {
+    pub fn guess_key(&self) -> Hash {
         let setup = Zeroizing::new(self.setup.serialize().to_vec());
         Hash::of("coffer/v1/member/guess-key", &setup)
     }
 
     /// Refuses a setup, read from `path`, that is not the one this volume began with.
-    pub(crate) fn stays_the_same(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
+    pub fn stays_the_same(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
         let file = volume.join(FINGERPRINT_FILE);
         let own = format!("{}\n", self.fingerprint());
         let kept = match std::fs::read_to_string(&file) {
@@ -216,7 +216,7 @@ impl Opaque {
     }
 
     /// The answer to the first step of a registration.
-    pub(crate) fn registration(
+    pub fn registration(
         &self,
         name: &UserName,
         credential: Option<CredentialId>,
@@ -232,7 +232,7 @@ impl Opaque {
 
     /// The answer to the first step of a login. Without a record, or with one that is not a record,
     /// the answer has the same form and no password fits it.
-    pub(crate) fn login(
+    pub fn login(
         &self,
         name: &UserName,
         record: Option<&[u8]>,
@@ -252,7 +252,7 @@ impl Opaque {
     }
 
     /// Checks the second step of a login.
-    pub(crate) fn finish(
+    pub fn finish(
         &self,
         name: &UserName,
         attempt: Attempt,
