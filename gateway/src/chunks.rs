@@ -5,10 +5,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coffer_files_api::Served;
 use coffer_model::chunk::{ChunkError, SEALED_BYTES_MAX, SealedChunk};
 use coffer_model::id::ChunkId;
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
+use coffer_replication::{Check, Failure, Spread};
 use coffer_service::grpc::caller::refused_elsewhere;
 use coffer_service::grpc::pace::hold_until_taken;
 use coffer_service::grpc::pieces::attach;
@@ -17,10 +19,8 @@ use coffer_service::grpc::status::{status, status_with_retry};
 use coffer_service::observe::audit::note;
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_replication::{Check, Failure, Spread};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status};
-use coffer_files_api::Served;
 
 use crate::authenticator::Authenticator;
 use crate::cluster::Cluster;

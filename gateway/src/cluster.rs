@@ -9,11 +9,11 @@ use coffer_model::id::{ClusterId, NodeId};
 use coffer_model::layout::Layout;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_replication::{Connections, Node, View};
 use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::status::status;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
-use coffer_replication::{Connections, Node, View};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 
 use coffer_client::transport::{Answer, Credentials, Repeats};
-use coffer_client::{PeerEvents, PeersTransport, Transport};
-use coffer_model::id::ChunkId;
+use coffer_client::{Engine, PeerEvents, PeersTransport, Pinned, StateDir, Transport};
+use coffer_model::descriptor::SignedDescriptor;
+use coffer_model::id::{ChunkId, ClusterId};
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_server::AdminService;
@@ -17,17 +18,17 @@ use coffer_proto::v1::login_service_server::LoginService;
 use coffer_service::grpc::status::{reason_of, status};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
-use coffer_client::Engine;
-use coffer_client::Pinned;
-use coffer_client::StateDir;
-use coffer_model::id::ClusterId;
-use coffer_model::descriptor::SignedDescriptor;
 
 use crate::chunks::Chunks;
 use crate::members::Members;
 
 /// The client engine for the files API. It keeps nothing of a user on this machine's disk.
-pub(crate) fn engine(cluster: ClusterId, descriptor: SignedDescriptor, members: Arc<Members>, chunks: Arc<Chunks>) -> Engine {
+pub(crate) fn engine(
+    cluster: ClusterId,
+    descriptor: SignedDescriptor,
+    members: Arc<Members>,
+    chunks: Arc<Chunks>,
+) -> Engine {
     // There is no connection, and so no server to authenticate.
     let pinned = Pinned {
         cluster,

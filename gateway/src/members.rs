@@ -259,7 +259,6 @@ fn is_of_another_time(refused: &Status) -> bool {
     reason_of(refused).is_some_and(|reason| reason.code == PROOF_EXPIRED)
 }
 
-
 /// The certificate a process must show.
 pub(crate) fn peer(role: &str, id: [u8; 16]) -> ProcessId {
     ProcessId::new(role, id).expect("our role names are valid")

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coffer_files_api::Files;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::v1::peers_service_server::PeersService;
@@ -14,7 +15,6 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
-use coffer_files_api::Files;
 
 use crate::members::Members;
 

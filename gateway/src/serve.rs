@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_discovery::{Announcement, Announcing, Reach, announce};
+use coffer_files_api::Files;
 use coffer_model::descriptor::{DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode};
 use coffer_model::id::ClusterId;
@@ -31,20 +32,19 @@ use tokio::net::TcpListener;
 use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::{Layer, ServiceBuilder};
-use coffer_files_api::Files;
 
 use crate::audit;
 use crate::authenticator::Authenticator;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::config::Config;
+use crate::in_process::engine;
 use crate::members::Members;
 use crate::peers::PeerCalls;
 use crate::readiness::Readiness;
 use crate::served::AllServed;
 use crate::status::ClusterCalls;
 use crate::unreadable::explained;
-use crate::in_process::engine;
 
 /// The role of a gateway, in its logs, its audit log and its traces.
 pub const ROLE: &str = "gateway";

@@ -27,16 +27,13 @@ use crate::cluster::disk_space::Room;
 use crate::cluster::group::{Group, Process};
 use crate::cluster::liveness::{Heard, Seat};
 use crate::cluster::member_channels::MemberChannels;
-use crate::raft::leadership::Leadership;
+use crate::context::status::{ELECTION_RETRY, busy, stopping, store_failed};
 use crate::raft::divergence::Histories;
+use crate::raft::leadership::Leadership;
 use crate::raft::proposer::ProposeError;
 use crate::raft::read_index::ReadError;
 use crate::raft::voting::Voting;
 use crate::threads::blocking;
-use crate::context::status::busy;
-use crate::context::status::stopping;
-use crate::context::status::store_failed;
-use crate::context::status::ELECTION_RETRY;
 
 /// Marks a call that one member passed on to another, which then answers or refuses.
 const FORWARDED_HEADER: &str = "coffer-forwarded";
@@ -309,11 +306,6 @@ fn session_refused(reason: &'static str, text: &str) -> Status {
 fn malformed_proof() -> Status {
     session_refused("SESSION_PROOF_INVALID", "the session proof is malformed")
 }
-
-
-
-
-
 
 /// Reads of the store that run at a time. More threads would not read faster, and each would keep memory of
 /// its own.

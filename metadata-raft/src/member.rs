@@ -47,7 +47,6 @@ use self::leading::Leading;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, sweep, sync_mark};
 use crate::audit::{self, Events};
-use crate::rpc::audit::Audit;
 use crate::cluster::clock::Clock;
 use crate::cluster::group::{Group, ROLE, Records, member_id};
 use crate::cluster::member_channels::MemberChannels;
@@ -56,13 +55,14 @@ use crate::cluster::silence::Silence;
 use crate::config::{Config, Timing};
 use crate::context::MemberContext;
 use crate::member::metrics as figures;
+use crate::raft::leadership::{Heartbeats, Leadership};
 use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
 use crate::raft::read_index::Reads;
-use crate::raft::leadership::{Heartbeats, Leadership};
-use crate::storage::types::Raft;
+use crate::raft::voting::Voting;
 use crate::rpc::acts;
 use crate::rpc::admin::Admin;
+use crate::rpc::audit::Audit;
 use crate::rpc::cluster::Cluster;
 use crate::rpc::directory::Directory;
 use crate::rpc::directory::listing::Listings;
@@ -75,12 +75,12 @@ use crate::rpc::serve::{Internal, Snapshots, routes};
 use crate::storage::machine::{Machine, PreparedCache};
 use crate::storage::store::{Store, StoreError};
 use crate::storage::truncation::{LogPolicy, Sent, Truncation};
+use crate::storage::types::Raft;
 use crate::tasks::duties::Duties;
 use crate::tasks::election::{self, HandOver};
 use crate::tasks::membership::Following;
 use crate::tasks::probe::Greeter;
 use crate::tasks::voting::Candidacy;
-use crate::raft::voting::Voting;
 
 /// How long requests that are under way at the end may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -110,7 +110,6 @@ const QUIET: [&str; 17] = [
 ];
 /// Entries in one message to another member; their bytes have a bound of their own.
 const APPEND_ENTRIES_MAX: u64 = 64;
-
 
 /// Runs a member until `shutdown`, or until it cannot go on.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> {

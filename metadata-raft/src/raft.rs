@@ -2,8 +2,8 @@
 
 pub(crate) mod appends;
 pub(crate) mod divergence;
+pub(crate) mod leadership;
 pub(crate) mod network;
 pub(crate) mod proposer;
 pub(crate) mod read_index;
-pub(crate) mod leadership;
 pub(crate) mod voting;

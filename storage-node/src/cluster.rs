@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
+use coffer_join::volume::{DESCRIPTORS, descriptor_name};
 use coffer_model::descriptor::{Descriptor, DescriptorError, Followed, SignedDescriptor};
 use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
@@ -20,8 +21,6 @@ use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
-use coffer_join::volume::DESCRIPTORS;
-use coffer_join::volume::descriptor_name;
 
 /// Where the descriptors after the first stand on the volume.
 pub(crate) const FOLDER: &str = DESCRIPTORS;
@@ -199,12 +198,10 @@ impl Cluster {
     }
 }
 
-
 fn step(followed: &mut Followed, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
     followed.step(cluster, &signed)
 }
-
 
 #[cfg(test)]
 mod tests;

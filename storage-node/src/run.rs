@@ -113,7 +113,6 @@ pub enum Error {
     Serve(#[source] tonic::transport::Error),
 }
 
-
 /// Runs a storage node until `shutdown`.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     if !join_if_new(&config, &shutdown).await? {

@@ -8,8 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, Result};
-use coffer_client::StateDir;
-use coffer_client::{AccountOptions, Authority, ChunkRoute, Endpoint, Engine, Session};
+use coffer_client::{AccountOptions, Authority, ChunkRoute, Endpoint, Engine, Session, StateDir};
 use coffer_model::name::{RemotePath, UserName};
 use serde_json::json;
 

@@ -5,31 +5,34 @@
 pub(crate) mod account;
 pub(crate) mod admin;
 pub(crate) mod cluster;
+pub(crate) mod examples;
 pub(crate) mod files;
 pub(crate) mod history;
+pub(crate) mod manual;
 pub(crate) mod peers;
+#[cfg(feature = "server")]
+pub(crate) mod server;
 pub(crate) mod sharing;
 
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Subcommand;
+use clap::{Parser, Subcommand};
 use coffer_client::TreeReport;
 use serde_json::Value;
 
-use crate::bench::{self, BenchArgs};
+use self::admin::smoke_test;
 use crate::command::account::fingerprint::Fingerprint;
 use crate::command::account::login::Login;
 use crate::command::account::passwd::Passwd;
-pub(crate) use crate::command::account::quota::with_figures;
 use crate::command::account::recover::Recover;
 use crate::command::account::register::Register;
 use crate::command::account::sessions::SessionCommand;
 use crate::command::admin::join::{self, JoinCommand};
-use crate::command::admin::pods::{self, ClusterSecretsArgs, TryArgs};
+use crate::command::admin::smoke_test::TryArgs;
 use crate::command::admin::users::Users;
 use crate::command::admin::{
-    self, AdminCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand, VolumeRole,
+    AdminCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand, VolumeRole,
 };
 use crate::command::cluster::audit::AuditCommand;
 use crate::command::files::check::Check;
@@ -61,8 +64,6 @@ use crate::command::sharing::unshare::Unshare;
 use crate::context::Console;
 use crate::provision::bootstrap::Role;
 use crate::provision::machines::{self, FoundArgs};
-use crate::server::dev::{self, DevArgs};
-use crate::server::roles::{self, AuthorityArgs, RoleArgs};
 use crate::ui::args::Global;
 use crate::ui::exit::Partial;
 use crate::ui::output;
@@ -214,8 +215,6 @@ pub(crate) enum Command {
     Scrub(ScrubCommand),
     /// Versions of this program and of the cluster
     Version,
-    /// Measure a cluster of processes on this machine, beside what the machine could do at best
-    Bench(BenchArgs),
     /// Print what makes a shell complete commands and options
     Completion {
         /// Which shell
@@ -256,24 +255,13 @@ pub(crate) enum Command {
     },
     /// Make the folders of a cluster that runs on several machines
     Found(FoundArgs),
-    /// Run a whole cluster on this machine
-    Dev(DevArgs),
     /// Put a sealed file into a cluster, get it back, compare and remove it
     ///
     /// With an account of its own, which is made at the first time. Nothing is kept on this machine.
     Try(TryArgs),
-    /// Make the secrets of a new cluster that founds itself, where there are none
-    ///
-    /// In Kubernetes it runs in a pod, before a cluster is installed. What is there is never changed.
-    ClusterSecrets(ClusterSecretsArgs),
-    /// Server role: the authority, which issues certificates and founds the cluster
-    Authority(AuthorityArgs),
-    /// Server role: a metadata member
-    Metadata(RoleArgs),
-    /// Server role: a storage node
-    Storage(RoleArgs),
-    /// Server role: a gateway
-    Gateway(RoleArgs),
+    #[cfg(feature = "server")]
+    #[command(flatten)]
+    Server(server::ServerCommand),
 }
 
 impl Command {
@@ -330,14 +318,11 @@ impl Command {
             Self::Repair(RepairCommand::Status) => console.repair_status().await,
             Self::Scrub(ScrubCommand::Status) => console.scrub_status().await,
             Self::Version => crate::command::cluster::version::run(&console).await,
-            Self::Bench(args) => {
-                bench::run(args, console.global.path.into(), console.global.json).await
-            }
             Self::Completion { shell } => {
-                output::completion(shell);
+                manual::completion(shell);
                 Ok(())
             }
-            Self::Man { dir } => output::man_pages(&dir),
+            Self::Man { dir } => manual::man_pages(&dir),
             Self::Node(command) => admin::node(console.global, command).await,
             Self::Member(command) => admin::member(console.global, command).await,
             Self::Layout(command) => admin::layout(console.global, command).await,
@@ -347,39 +332,44 @@ impl Command {
             Self::Join(command) => join::run(console.global, command).await,
             Self::Volume { role, dir } => admin::volume(&console.global, role, &dir),
             Self::Found(args) => machines::run(&console.global, &args).await,
-            Self::Dev(args) => dev::run(args).await,
-            Self::Try(args) => pods::try_out(console.global, args).await,
-            Self::ClusterSecrets(args) => pods::cluster_secrets(&console.global, args).await,
-            Self::Authority(args) => roles::authority(args).await,
-            Self::Metadata(args) => roles::run(Role::Metadata, args).await,
-            Self::Storage(args) => roles::run(Role::Storage, args).await,
-            Self::Gateway(args) => roles::run(Role::Gateway, args).await,
+            #[cfg(feature = "server")]
+            Self::Server(command) => command.run(console.global).await,
+            Self::Try(args) => smoke_test::try_out(console.global, args).await,
         }
     }
 }
 
-/// Says what became of a tree. Some files that failed are an error of their own.
-fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
-    let mut value = transfer_json(&report.transfer);
-    if let Value::Object(fields) = &mut value {
-        for (key, number) in [
-            ("files", report.files),
-            ("directories", report.directories),
-            ("symlinks", report.symlinks),
-            ("bytes", report.bytes),
-            ("failed", report.failed),
-            ("passed_over", report.passed_over),
-        ] {
-            fields.insert(key.to_owned(), number.into());
-        }
-    }
-    let text = format!(
-        "{verb}: {} files, {} directories, {} symlinks, {}",
-        report.files,
-        report.directories,
-        report.symlinks,
-        output::size_text(report.bytes)
-    );
-    console.told(&value, &text);
-    if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
+/// Encrypted, versioned file storage that you run yourself.
+///
+/// Files and their names are encrypted and signed on this machine, and verified when they are read.
+/// Remote paths are absolute: /alice/docs/report.pdf.
+#[derive(Debug, Parser)]
+#[command(name = "coffer", version, after_help = EXIT_CODES)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    pub(crate) command: Command,
 }
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  done
+  1  failed for a reason not listed here
+  2  the command line is wrong
+  3  not found
+  4  already exists
+  5  somebody else changed it in the meantime
+  6  not allowed
+  7  wrong password, or wrong recovery code
+  8  not logged in, or the session has expired
+  9  the cluster cannot be reached or is not ready
+ 10  a server's answer does not verify: forged, incomplete or older than what was seen
+ 11  a name or an argument is not valid
+ 12  not a directory, is a directory, or the directory is not empty
+ 13  this machine's disk, files or clock failed
+ 14  some of many files failed; each was named
+ 15  `doctor` found something wrong
+ 16  signed, and nothing changed yet: other administrators have to sign as well
+ 17  a server's configuration, or a file that it names, is wrong; each fault was named
+ 18  a server's volume, or the folder of a key, is in use, damaged or another's";

@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
-use coffer_client::StateDir;
-use coffer_client::{Authority, ClientError, Endpoint, Engine, Reach, Session, SessionFile};
+use coffer_client::{
+    Authority, ClientError, Endpoint, Engine, HomeUsage, Reach, Session, SessionFile, StateDir,
+};
 use coffer_proto::v1::GetStatusResponse;
 use serde_json::Value;
 
-use crate::command::with_figures;
 use crate::ui::args::Global;
-use crate::ui::output;
+use crate::ui::output::{self, bytes_text, time_text};
 
 /// Where a command is run.
 pub(crate) struct Console {
@@ -149,3 +149,35 @@ impl Console {
         }
     }
 }
+
+/// Where a quota is used up, says how much it is, as far as the cluster can be asked.
+pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
+    let Err(error) = done else { return Ok(()) };
+    let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
+        return Err(error);
+    };
+    let text = match (session.usage_of(owner).await, session.status().await) {
+        (Ok(usage), Ok(status)) if owner == session.name() => {
+            figures_text("your files", &usage, status.retention_ms)
+        }
+        (Ok(usage), Ok(status)) => {
+            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
+        }
+        _ => format!("files in /{owner} count towards the quota of {owner}"),
+    };
+    Err(error.context(text))
+}
+
+fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+    let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
+    format!(
+        "{files} use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
+         purged, {} later",
+        bytes_text(usage.used_bytes),
+        time_text(retention_ms)
+    )
+}
+
+/// Threads for what waits for a disk. Each keeps some megabytes for what it allocates, so hundreds of them
+/// would take more memory than everything else.
+pub(crate) const BLOCKING_THREADS_MAX: usize = 32;

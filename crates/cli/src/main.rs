@@ -1,12 +1,13 @@
 //! The one binary, `coffer`: what users type, the server roles, and a whole cluster for development.
-//! It only wires: every decision is in the crates it calls.
+//! Without the `server` feature it has only the commands for users and administrators.
 
+#[cfg(feature = "server")]
 mod bench;
 mod command;
 mod context;
-mod examples;
 mod health;
 mod provision;
+#[cfg(feature = "server")]
 mod server;
 mod traced;
 mod ui;
@@ -18,9 +19,10 @@ use clap::{CommandFactory, FromArgMatches};
 use mimalloc::MiMalloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::command::Command;
-use crate::examples::with_examples;
-use crate::ui::args::Cli;
+use crate::command::examples::with_examples;
+use crate::command::{Cli, Command};
+use crate::context::BLOCKING_THREADS_MAX;
+use crate::server::host::{processor_is_good_enough, without_huge_pages};
 
 // glibc's allocator gives large buffers back to the system and takes them again all the time.
 #[global_allocator]
@@ -28,10 +30,6 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 
 /// The exit code of a wrong command line.
 const USAGE: u8 = 2;
-
-/// Threads for what waits for a disk. Each keeps some megabytes for what it allocates, so hundreds of them
-/// would take more memory than everything else.
-const BLOCKING_THREADS_MAX: usize = 32;
 
 fn main() -> ExitCode {
     allow_all_files();
@@ -87,6 +85,18 @@ fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 /// Ends with what is wrong with the command line, or with the help that was asked for.
 fn refuse(error: &clap::Error) -> ! {
+    #[cfg(not(feature = "server"))]
+    if let Some(clap::error::ContextValue::String(name)) =
+        error.get(clap::error::ContextKind::InvalidSubcommand)
+        && ["authority", "bench", "cluster-secrets", "dev", "gateway", "metadata", "storage"]
+            .contains(&name.as_str())
+    {
+        let text = format!(
+            "this is a client-only build; for `coffer {name}`, install without --no-default-features"
+        );
+        output::report_as(USAGE, &text);
+        std::process::exit(i32::from(USAGE));
+    }
     if error.use_stderr() && crate::ui::output::is_for_programs() {
         let text = error.render().to_string();
         crate::ui::output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
@@ -101,24 +111,6 @@ fn allow_all_files() {
     let limit = getrlimit(Resource::Nofile);
     // If that is refused, it goes on with fewer: who keeps many open keeps to a share of what is allowed.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-}
-
-/// The store is compiled for instructions that processors have had since 2010; on an older one it would die in the
-/// middle of its work.
-fn processor_is_good_enough() -> anyhow::Result<()> {
-    #[cfg(target_arch = "x86_64")]
-    anyhow::ensure!(
-        is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
-        "this program needs a processor with SSE 4.2 and PCLMULQDQ: run it on another machine"
-    );
-    Ok(())
-}
-
-/// Each of the many threads of a metadata member takes memory from the allocator in places of its own. Were those
-/// huge pages, two thirds of what is resident would be zeroes that nobody ever touched.
-fn without_huge_pages() {
-    // Where the system does not know of them there are none.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 #[cfg(test)]

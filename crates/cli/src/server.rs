@@ -1,5 +1,6 @@
 //! Runs server roles: one per process, or a whole development cluster.
 
 pub(crate) mod dev;
+pub(crate) mod host;
 pub(crate) mod roles;
 pub(crate) mod supervisor;

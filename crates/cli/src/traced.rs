@@ -5,9 +5,8 @@ use anyhow::Result;
 use coffer_service::observe::telemetry::{self, LogFormat, Otlp};
 use coffer_service::observe::trace::CommandSpan;
 
-use crate::command::Command;
-use crate::server::roles::collector;
-use crate::ui::args::Cli;
+use crate::command::Cli;
+use crate::ui::logging::collector;
 use crate::ui::output;
 
 /// The variable by which a program that starts others says what they belong to.
@@ -15,7 +14,8 @@ const PARENT: &str = "TRACEPARENT";
 
 /// Runs a command. Servers make a trace of each call, and not of themselves.
 pub(crate) async fn run(cli: Cli, name: &str) -> Result<()> {
-    if cli.command.is_server() {
+    #[cfg(feature = "server")]
+    if matches!(&cli.command, crate::command::Command::Server(command) if command.is_server()) {
         return cli.command.run(cli.global).await;
     }
     let otlp = collector().map(|endpoint| Otlp { endpoint, role: "client", instance: None });
@@ -35,19 +35,4 @@ pub(crate) async fn run(cli: Cli, name: &str) -> Result<()> {
         telemetry.stop().await;
     }
     outcome
-}
-
-impl Command {
-    /// Whether it serves others until it is told to stop, or measures such servers.
-    const fn is_server(&self) -> bool {
-        matches!(
-            self,
-            Self::Bench(_)
-                | Self::Dev(_)
-                | Self::Authority(_)
-                | Self::Metadata(_)
-                | Self::Storage(_)
-                | Self::Gateway(_)
-        )
-    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod args;
 pub(crate) mod exit;
+pub(crate) mod logging;
 pub(crate) mod many;
 pub(crate) mod moment;
 pub(crate) mod output;

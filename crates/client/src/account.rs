@@ -33,18 +33,16 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
+use crate::local::state_dir::StateDir;
 use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
-use crate::metadata::inode::{FIRST_KEY, Keys, seal_attributes};
+use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
 use crate::metadata::verify::{Checked, Verifier, user_record};
 use crate::session::Session;
 use crate::session::state::SessionState;
 use crate::transport::pinning::{Endpoint, Pinned};
-use crate::local::state_dir::StateDir;
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
+use crate::types::clock::{LogClock, now_ns};
 use crate::types::error::ClientError;
-use crate::types::clock::LogClock;
-use crate::types::clock::now_ns;
-use crate::metadata::inode::HOME_MODE;
 
 mod pins;
 mod renewal;
@@ -784,4 +782,3 @@ pub(crate) fn register_op(
     blobs.extend(options.invite.clone());
     Ok((user, PlannedOp::new(op, blobs)))
 }
-

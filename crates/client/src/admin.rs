@@ -18,12 +18,12 @@ use coffer_model::signing::{PublicKey, Signer};
 use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
 
+use crate::local::state_dir::StateDir;
 use crate::namespace::usage;
 use crate::transport::pinning::{Endpoint, Pinned, later};
-use crate::local::state_dir::StateDir;
 use crate::transport::{GatewayTransport, Transport};
-use crate::types::error::ClientError;
 use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
 
 /// A cluster, as an administrator sees it.
 pub struct Administration {

@@ -28,15 +28,19 @@ mod testing;
 mod tests;
 
 pub use account::sessions::SessionInfo;
+pub use account::{
+    AccountOptions, CustodySession, Engine, OpenSessions, Registered, check_recovery_code,
+};
+pub use admin::Administration;
 pub use admin::audit::{AuditEvent, AuditEvents, LogCheck, LogReport};
+pub use coffer_crypto::session::{BearerToken, TokenCheck};
 pub use file::input::PieceStream;
 pub use file::reader::FileReader;
 pub use file::restore::Restored;
 pub use history::past::Moment;
-pub use types::stat::TrashItem;
-pub use types::stat::{Gone, How};
 pub use history::versions::Which;
 pub use local::cache::{CacheState, ChunkCache, Serving};
+pub use local::state_dir::StateDir;
 pub use namespace::acl::groups::{GroupChange, GroupItem, GroupMember};
 pub use namespace::acl::rotate::Rotation;
 pub use namespace::acl::sharing::{AccessChange, AccessChanged, AccessGrant, SharedItem};
@@ -48,27 +52,22 @@ pub use namespace::walk::{TreeWalk, Visit};
 pub use peer::lend::{LendOptions, Lent};
 pub use peer::messages::{Inbox, Incoming, Message, Outgoing, Wanted};
 pub use peer::published::{PublishOptions, PublishPreview, Published};
+pub use session::Session;
 pub use session::state::{SessionFile, SessionState};
-pub use transport::pinning::{Authority, Endpoint, Pinned, authority_of, is_user_of, known_clusters};
+pub use transport::pinning::{
+    Authority, Endpoint, Pinned, authority_of, is_user_of, known_clusters,
+};
+pub use transport::{
+    ChunkRoute, ClusterTransport, GatewayTransport, PeerEvents, PeersTransport, Reach, Traffic,
+    Transport, Ways, way_out, when_waiting,
+};
 pub use tree::restore::{SetBack, SetBackMode};
-pub use types::progress::{Difference, Step};
 pub use tree::sync::{Emptied, SyncReport};
 pub use types::error::ClientError;
 pub use types::filter::Selection;
 pub use types::options::{
     GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
 };
-pub use types::progress::{Note, Progress, Report, Silent, Transfer, TreeReport};
+pub use types::progress::{Difference, Note, Progress, Report, Silent, Step, Transfer, TreeReport};
+pub use types::stat::{EntryInfo, Gone, How, Stat, TrashItem, VersionInfo};
 pub use util::rate_limit::RateLimit;
-pub use account::{
-    AccountOptions, CustodySession, Engine, OpenSessions, Registered, check_recovery_code,
-};
-pub use admin::Administration;
-pub use coffer_crypto::session::{BearerToken, TokenCheck};
-pub use types::stat::{EntryInfo, Stat, VersionInfo};
-pub use session::Session;
-pub use transport::{
-    ChunkRoute, ClusterTransport, GatewayTransport, PeerEvents, PeersTransport, Reach, Traffic,
-    Transport, Ways, way_out, when_waiting,
-};
-pub use local::state_dir::StateDir;

@@ -5,8 +5,8 @@ pub(crate) mod connection;
 pub(crate) mod inode;
 pub(crate) mod known_keys;
 pub(crate) mod shares;
-pub(crate) mod verify;
 pub(crate) mod skipped;
+pub(crate) mod verify;
 
 use std::sync::Arc;
 

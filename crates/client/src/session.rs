@@ -1,9 +1,9 @@
 //! A logged-in user. Each operation is a method of [`Session`] in the layer that implements it; [`shared`] holds the state
 //! that they have in common.
 
+pub(crate) mod listings;
 mod shared;
 pub(crate) mod state;
-pub(crate) mod listings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
@@ -24,11 +24,9 @@ use crate::file::reader::FileReader;
 use crate::file::{append, download, edit, restore, upload};
 use crate::history::past::{self, Moment};
 use crate::history::trash;
-use crate::types::stat::TrashItem;
 use crate::history::versions::{self, Which};
-use crate::types::stat::Gone;
 use crate::local::state_dir::StateDir;
-use crate::metadata::known_keys;
+use crate::metadata::{Metadata, known_keys};
 use crate::namespace::acl::groups::{self, GroupChange, GroupItem, GroupMember};
 use crate::namespace::acl::sharing::SharedItem;
 use crate::namespace::find::{self, FindLimits, Hit};
@@ -48,7 +46,7 @@ use crate::types::options::{
     GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
 };
 use crate::types::progress::{Progress, Report, TreeReport};
-use crate::metadata::Metadata;
+use crate::types::stat::{Gone, TrashItem};
 
 /// A logged-in user. Clones share everything.
 #[derive(Clone)]
@@ -112,7 +110,6 @@ impl Session {
         self.connection().transport.settle().await;
     }
 
-
     /// Whose session it is.
     pub fn principal(&self) -> PrincipalId {
         self.connection().principal
@@ -137,76 +134,15 @@ impl Session {
         .map_err(|_| ClientError::Stopped)?
     }
 
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
     /// What names the session.
     pub fn certificate(&self) -> coffer_model::session::CertificateHash {
         self.connection().credentials.certificate()
     }
 
-
-
-
-
-
-
-
-
-
-
-
-
     /// The root of the user's home.
     pub fn home(&self) -> InodeId {
         self.metadata.own_home().inode
     }
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
-
 
     /// The same session, whose listings skip what fails verification. The caller must report [`Self::skipped`].
     #[must_use]
@@ -219,6 +155,3 @@ impl Session {
         self.metadata.take_skipped()
     }
 }
-
-
-

@@ -39,11 +39,11 @@ use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
+use crate::local::state_dir::StateDir;
 use crate::metadata::commit::{Signing, Submitted, submit};
 use crate::session::Session;
 use crate::session::state::SessionState;
 use crate::transport::pinning::Pinned;
-use crate::local::state_dir::StateDir;
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
 use crate::types::clock::LogClock;
 

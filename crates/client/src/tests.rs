@@ -20,11 +20,10 @@ use tokio::time::timeout;
 
 use crate::file::input::Source;
 use crate::file::upload::{Committed, NewContent, Target};
-use crate::metadata::inode::Located;
-use crate::metadata::inode::attrs_and_head;
+use crate::local::state_dir::StateDir;
+use crate::metadata::inode::{Located, attrs_and_head};
 use crate::session::Session;
 use crate::testing::{FakeCluster, KEEP_MS, START_MS, TestUser};
-use crate::local::state_dir::StateDir;
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutOptions, WriteOptions};
 use crate::types::progress::{Report, Silent, Tally};

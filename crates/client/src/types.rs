@@ -1,9 +1,9 @@
 //! The values that callers pass in and get back: options, results, progress and errors.
 
+pub(crate) mod clock;
 pub(crate) mod error;
 pub(crate) mod filter;
 pub(crate) mod options;
 pub(crate) mod progress;
 pub(crate) mod proxy;
 pub(crate) mod stat;
-pub(crate) mod clock;

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_client::Report;
 use coffer_client::{
-    AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Session, Stat, TrashItem, VersionInfo,
+    AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Report, Session, Stat, TrashItem,
+    VersionInfo,
 };
 use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;

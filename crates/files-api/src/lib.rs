@@ -21,11 +21,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_client::{Pinned, StateDir};
-use coffer_client::Silent;
 use coffer_client::{
-    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, PutOptions, Session,
-    SetBackMode, Which,
+    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, Pinned, PutOptions,
+    Session, SetBackMode, Silent, StateDir, Which,
 };
 use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::hash::Hash;
@@ -55,8 +53,8 @@ use crate::find::{Wanted, find};
 use crate::limits::{Limits, network};
 use crate::places::Place;
 use crate::sessions::Sessions;
-use crate::uploads::{Owner, Uploads};
 pub use crate::traffic::Served;
+use crate::uploads::{Owner, Uploads};
 
 /// Names or versions on a page where the caller does not say.
 const PAGE_SIZE: u32 = 200;

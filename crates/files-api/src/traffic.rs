@@ -22,4 +22,3 @@ impl Served {
         self.given.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
-

@@ -13,8 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_client::Report;
-use coffer_client::{ClientError, PieceStream};
+use coffer_client::{ClientError, PieceStream, Report};
 use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
 use coffer_service::grpc::caller::for_present_caller;

@@ -1,14 +1,11 @@
 //! The gRPC statuses with which a member rejects a call.
 
-
 use std::time::Duration;
 
-use coffer_metadata_core::query::QueryError;
 use coffer_metadata_core::TableError;
-use coffer_service::grpc::status::status;
-use coffer_service::grpc::status::status_with_retry;
-use tonic::Code;
-use tonic::Status;
+use coffer_metadata_core::query::QueryError;
+use coffer_service::grpc::status::{status, status_with_retry};
+use tonic::{Code, Status};
 
 pub(crate) fn busy() -> Status {
     let text = "the metadata group has more to do than it can take; try again shortly";
@@ -59,5 +56,3 @@ const BUSY_RETRY: Duration = Duration::from_millis(100);
 /// When to come back where nobody leads: an election takes longer where a leader was lost, and no longer than this
 /// where it handed over.
 pub(crate) const ELECTION_RETRY: Duration = Duration::from_millis(100);
-
-

@@ -5,17 +5,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use coffer_join::token::TokenError;
+use coffer_login::SetupError;
 use coffer_model::id::MemberId;
 use coffer_service::grpc::channel::ChannelError;
 use coffer_service::grpc::watch::WatchError;
 use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::ProcessId;
-use coffer_login::SetupError;
 
 use crate::cluster::group::GroupError;
 use crate::storage::store::StoreError;
-
 
 /// Why a member did not start, or ended.
 #[derive(Debug, thiserror::Error)]

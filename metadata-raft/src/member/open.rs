@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use coffer_login::Opaque;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
-use coffer_login::Opaque;
 
 use super::MemberError;
 use crate::cluster::group::{Group, ROLE, Records, latest_descriptor, member_id};

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coffer_join::volume::init_member;
+use coffer_login::SetupError;
 use coffer_metadata_core::{Command, query};
 use coffer_model::bundle::{BundleRejection, OpProof};
 use coffer_model::descriptor::{Descriptor, SignedDescriptor};
@@ -26,8 +28,6 @@ use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use coffer_service::tls::read_certificates;
 use coffer_simulation::copy_dir;
 use tonic::{Code, Request, Status};
-use coffer_login::SetupError;
-use coffer_join::volume::init_member;
 
 use self::kit::{
     Draft, Key, LONG, TestGroup, User, chunk_id, directory, eventually, member_client, node_id,
@@ -36,10 +36,10 @@ use self::kit::{
 use super::*;
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::GroupError;
-use crate::storage::types::{LogId, StoredMembership, Vote};
 use crate::storage::codec::{decode_log_id, encode_vote};
 use crate::storage::snapshot::{Header, stream};
 use crate::storage::store::{Meta, View, WriteFault, all_rows};
+use crate::storage::types::{LogId, StoredMembership, Vote};
 
 mod administrators;
 mod join;

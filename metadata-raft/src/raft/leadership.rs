@@ -1,9 +1,6 @@
 //! Which member leads, as far as this one knows.
 
-
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::PoisonError;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
@@ -12,8 +9,7 @@ use tokio::time::Instant;
 
 use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::silence::Silence;
-use crate::storage::types::Raft;
-use crate::storage::types::Membership;
+use crate::storage::types::{Membership, Raft};
 
 /// Who leads, as far as one member knows. It may be wrong; nothing is answered on its word alone.
 #[derive(Clone)]
@@ -85,5 +81,3 @@ impl Heartbeats {
         self.last().is_some_and(|last| last.elapsed() <= within)
     }
 }
-
-

@@ -32,13 +32,13 @@ use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::silence::Silence;
 use crate::raft::appends::Appends;
-use crate::storage::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 use crate::storage::codec::{
     decode_append_answer, decode_vote, decode_vote_answer, encode_append, encode_vote_request,
 };
 use crate::storage::snapshot::{Header, SnapshotData, stream};
 use crate::storage::store::{StoreError, View};
 use crate::storage::truncation::Sent;
+use crate::storage::types::{LogId, Raft, Snapshot, TypeConfig, Vote};
 
 /// How long replication to a member that cannot be reached pauses.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);

@@ -10,23 +10,16 @@
 //! together with a member that has forgotten its successor. So until this member votes, it takes entries only from a
 //! leader that at least half of all members follow, itself not counted: those that are left are no majority.
 
-
-use std::sync::atomic::AtomicBool;
-use std::sync::atomic::Ordering;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use coffer_service::grpc::status::status;
 use tokio::sync::Notify;
 use tokio::time::Instant;
-use tonic::Code;
-use tonic::Status;
+use tonic::{Code, Status};
 
+use crate::storage::store::{Store, StoreError};
 use crate::storage::types::Vote;
-use crate::storage::store::Store;
-use crate::storage::store::StoreError;
 use crate::threads::blocking;
 
 /// Whether the member votes, as its store says.
@@ -100,5 +93,3 @@ pub(crate) struct State {
     /// The entry up to which all was committed at some time since the start.
     pub(crate) goal: Option<u64>,
 }
-
-

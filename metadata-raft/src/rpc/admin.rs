@@ -24,8 +24,8 @@ use coffer_service::observe::audit::{Note, note, note_of};
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::latest_descriptor;
-use crate::context::{MemberContext, Route, authorised, reading};
 use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;

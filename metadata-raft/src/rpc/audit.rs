@@ -19,8 +19,8 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::audit::search::{Wanted, page};
 use crate::audit::view::{Person, Sight, Viewer};
-use crate::context::{MemberContext, Route, authorised, reading};
 use crate::context::status::{invalid, store_failed};
+use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::read_index::Reads;
 use crate::rpc::directory::query::inode;
 use crate::rpc::login::throttle::Guesses;
@@ -157,7 +157,8 @@ fn objects(name: &UserName, guesses: &Guesses) -> [String; 2] {
 
 /// A user as the one who asks.
 fn user(view: &View, principal: PrincipalId, guesses: &Guesses) -> Result<Viewer, Status> {
-    let found = query::principal(view, &principal).map_err(crate::context::status::query_refused)?;
+    let found =
+        query::principal(view, &principal).map_err(crate::context::status::query_refused)?;
     // A session is a user's, whose name was checked when it was registered.
     let name = found.and_then(|found| found.name.parse::<UserName>().ok());
     let name = name.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", "no such user", &[]))?;

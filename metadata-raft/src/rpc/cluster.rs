@@ -17,8 +17,8 @@ use crate::cluster::clock::unix_ms;
 use crate::cluster::group::latest_descriptor;
 use crate::cluster::liveness::{Seat, process_status};
 use crate::cluster::nodes::Nodes;
-use crate::context::{MemberContext, Route, reading};
 use crate::context::status::store_failed;
+use crate::context::{MemberContext, Route, reading};
 use crate::raft::read_index::Reads;
 use crate::tasks::probe::Greeter;
 

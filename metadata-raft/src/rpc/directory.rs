@@ -24,8 +24,8 @@ use coffer_service::grpc::status::{status, status_with_retry};
 use coffer_service::observe::audit::{Act, Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
-use crate::context::{MemberContext, Route, authorised, reading};
 use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::{Confirmed, Reads};
 use crate::rpc::acts;

@@ -33,8 +33,8 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{Process, STORAGE_ROLE, latest_descriptor, member_of_process};
 use crate::cluster::liveness::Seat;
-use crate::context::{MemberContext, Route, reading};
 use crate::context::status::{busy, invalid, store_failed};
+use crate::context::{MemberContext, Route, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::placement::layouts;

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use coffer_login::{Attempt, CredentialId, Opaque, has_credential};
 use coffer_metadata_core::query;
 use coffer_metadata_core::state::{CORE_VERSION_CREDENTIALS, OpRef};
 use coffer_model::encoding::encode;
@@ -29,14 +30,10 @@ use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
-use coffer_login::Attempt;
-use coffer_login::CredentialId;
-use coffer_login::Opaque;
-use coffer_login::has_credential;
 
 use crate::cluster::group::{ROLE, latest_descriptor};
-use crate::context::{MemberContext, Route, reading};
 use crate::context::status::{invalid, store_failed};
+use crate::context::{MemberContext, Route, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::login::throttle::Guesses;

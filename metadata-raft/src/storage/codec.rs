@@ -9,7 +9,9 @@ use coffer_model::encoding::{Malformed, decode, encode};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use openraft::{CommittedLeaderId, EntryPayload, LeaderId};
 
-use crate::storage::types::{Entry, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote};
+use crate::storage::types::{
+    Entry, LogId, Membership, Proposal, StoredMembership, TypeConfig, Vote,
+};
 
 /// The version of everything in this module.
 const VERSION: u8 = 1;

@@ -18,12 +18,12 @@ use rocksdb::WriteBatch;
 
 #[cfg(test)]
 use crate::member::simulation::{Flaw, flawed};
-use crate::storage::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::storage::codec::{
     decode_entry, decode_log_id, decode_vote, encode_entry, encode_log_id, encode_vote,
 };
 use crate::storage::store::{LogExtent, Meta, Store, StoreError, Sync};
 use crate::storage::truncation::{LogPolicy, LogSizes};
+use crate::storage::types::{Entry, LogId, StorageError, TypeConfig, Vote};
 use crate::threads;
 
 /// Entries one append carries to another member: what one message takes, with room for what stands around

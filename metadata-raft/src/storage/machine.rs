@@ -23,11 +23,13 @@ use rocksdb::WriteBatch;
 
 #[cfg(test)]
 use crate::member::simulation::{self, Flaw, flawed, forget_tombstones};
-use crate::storage::types::{Entry, LogId, Replies, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
 use crate::storage::log::{blocking, read_error, write_error};
 use crate::storage::snapshot::SnapshotData;
 use crate::storage::store::{Meta, Store, StoreError, Sync, View};
+use crate::storage::types::{
+    Entry, LogId, Replies, Snapshot, SnapshotMeta, StorageError, StoredMembership, TypeConfig,
+};
 
 /// Prepared submissions that wait for their entry to be applied, by the bytes they were made of.
 const PREPARED_BYTES_MAX: usize = 64 << 20;

@@ -15,9 +15,9 @@ use coffer_model::hash::Hash;
 use coffer_model::id::ClusterId;
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::storage::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 use crate::storage::codec::{LogIdForm, StoredMembershipForm, VoteForm};
 use crate::storage::store::{Staging, Store, StoreError, View};
+use crate::storage::types::{LogId, SnapshotMeta, StoredMembership, Vote};
 
 /// The version of everything in a snapshot's stream, rows included.
 const VERSION: u8 = 1;

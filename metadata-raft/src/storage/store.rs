@@ -49,11 +49,11 @@ pub use self::failure::StoreError;
 use self::first_keys::FirstKeys;
 use self::mark::DurableMark;
 use self::options::{block_cache, column_options, database_options, has_large_values};
-use crate::storage::types::{LogId, StoredMembership};
 use crate::storage::codec::{
     decode_generation, decode_log_id, encode_flag, encode_generation, encode_log_id,
     encode_membership,
 };
+use crate::storage::types::{LogId, StoredMembership};
 
 /// The version of the layout of column families, keys and values.
 const FORMAT_VERSION: u16 = 2;

@@ -14,8 +14,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::LogLimits;
-use crate::storage::types::Raft;
 use crate::storage::log::LogStore;
+use crate::storage::types::Raft;
 
 /// While a member is sent a snapshot, what comes after that is kept for it, up to so many times what the log may
 /// have otherwise; else a group that works hard would have to send it another one, again and again.

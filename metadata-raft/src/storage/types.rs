@@ -1,6 +1,5 @@
 //! The types openraft is made concrete with: what an entry carries and what its proposer gets back.
 
-
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -47,10 +46,6 @@ pub(crate) type StoredMembership = openraft::StoredMembership<u64, openraft::Emp
 pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, openraft::EmptyNode>;
 pub(crate) type Snapshot = openraft::Snapshot<TypeConfig>;
 pub(crate) type StorageError = openraft::StorageError<u64>;
-
-
-
-
 
 /// The version of a proposal's encoding.
 const VERSION: u8 = 1;

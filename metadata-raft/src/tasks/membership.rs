@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::group::latest_descriptor;
 use crate::context::MemberContext;
-use crate::storage::types::Membership;
 use crate::raft::read_index::Reads;
+use crate::storage::types::Membership;
 use crate::threads::blocking;
 
 /// How often the descriptor is looked at. Nothing waits for it but what an administrator does by hand.

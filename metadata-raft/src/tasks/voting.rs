@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::context::MemberContext;
-use crate::storage::types::Vote;
 use crate::storage::store::{Store, StoreError};
+use crate::storage::types::Vote;
 use crate::tasks::probe::Greeter;
 use crate::threads::blocking;
 
@@ -29,9 +29,6 @@ const ALONE_FOR: Duration = Duration::from_secs(2);
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the log says what is waited for.
 const SAY_EVERY: Duration = Duration::from_secs(10);
-
-
-
 
 impl MemberContext {
     /// What this member has of the group's log.

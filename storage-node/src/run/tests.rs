@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use coffer_join::volume::init_node;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::encode;
@@ -37,7 +38,6 @@ use tokio::task::JoinHandle as Task;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
-use coffer_join::volume::init_node;
 
 use super::*;
 use crate::clock::{HOLD_MS, now_unix_ms};

@@ -1,8 +1,7 @@
 //! The engine against a cluster of processes, for tests that ask for more than the command line gives.
 
 use anyhow::Result;
-use coffer_client::StateDir;
-use coffer_client::{Authority, Endpoint, Engine, Session};
+use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 
 use crate::{Cluster, password};
 

@@ -7,8 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::Silent;
-use coffer_client::{Moment, PutOptions, Session, SetBackMode};
+use coffer_client::{Moment, PutOptions, Session, SetBackMode, Silent};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

@@ -9,7 +9,9 @@ pub(crate) mod join;
 mod members;
 mod nodes;
 mod orders;
-pub(crate) mod pods;
+#[cfg(feature = "server")]
+pub(crate) mod secrets;
+pub(crate) mod smoke_test;
 pub(crate) mod users;
 mod words;
 
@@ -19,9 +21,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use coffer_authority::ADMINISTRATOR;
 use coffer_client::admin::Affected;
-use coffer_client::StateDir;
-use coffer_client::{Administration, AuditEvents, Authority, ClientError, Endpoint};
+use coffer_client::{Administration, AuditEvents, Authority, ClientError, Endpoint, StateDir};
+use coffer_join::volume::{init_member, init_node};
 use coffer_model::audit::EventQuery;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::{MemberId, NodeId};
@@ -32,10 +35,9 @@ use coffer_model::signing::{PublicKey, Signer as _};
 use coffer_proto::v1::RegisteredUser;
 use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use serde_json::json;
-use coffer_join::volume::init_node;
-use coffer_join::volume::init_member;
 
 use crate::provision::bootstrap::{self, Founded, Role};
+use crate::provision::endpoint::endpoint;
 use crate::provision::machines::certificates;
 use crate::provision::machines::record::{Added, Record};
 use crate::ui::args::Global;
@@ -48,7 +50,6 @@ pub(crate) use nodes::{LayoutCommand, NodeCommand, layout, node};
 pub(crate) use orders::{OrderCommand, invite, milliseconds, order};
 
 /// The role in the identity file of an administrator's key.
-pub(crate) use coffer_authority::ADMINISTRATOR;
 
 /// Which cluster.
 #[derive(Debug, Args)]
@@ -346,22 +347,6 @@ async fn connect(global: &Global, dir: Option<&Path>) -> Result<Administration> 
 
 fn canonical(dir: Option<PathBuf>) -> Result<Option<PathBuf>> {
     dir.map(|dir| dir.canonicalize().with_context(|| dir.display().to_string())).transpose()
-}
-
-pub(crate) fn endpoint(global: &Global, dir: Option<&Path>) -> Result<Endpoint> {
-    let (mut server, mut authority) = (global.server.clone(), global.ca.clone());
-    if let Some(dir) = dir.filter(|dir| Record::is_in(dir)) {
-        server = server.or(Record::load(dir)?.server());
-        authority = authority.or_else(|| Some(bootstrap::authority_file(dir)));
-    } else if let Some(dir) = dir {
-        server = bootstrap::load(dir)?.gateway().map(|gateway| gateway.to_string());
-        authority = Some(bootstrap::authority_file(dir));
-    }
-    let Some(server) = server else {
-        bail!("say where the cluster is: --server host:port, or $COFFER_SERVER");
-    };
-    let authority = authority.map_or(Authority::Pinned, Authority::PemFile);
-    Ok(Endpoint { server, server_name: global.server_name.clone(), authority })
 }
 
 fn public_key_of(text: &str) -> Result<PublicKey> {

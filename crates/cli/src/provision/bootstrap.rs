@@ -14,7 +14,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use coffer_authority::{First, Records};
+use coffer_authority::{ADMINISTRATOR, First, Records};
+use coffer_join::volume::{init_member, init_node, install_descriptors};
+use coffer_login::new_opaque_setup;
 use coffer_model::descriptor::{Descriptor, Member, StorageNode};
 use coffer_model::encoding::encode;
 use coffer_model::id::ClusterId;
@@ -26,12 +28,7 @@ use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{TlsFiles, read_certificates};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
-use coffer_join::volume::init_node;
-use coffer_join::volume::init_member;
-use coffer_join::volume::install_descriptors;
-use coffer_login::new_opaque_setup;
 
-use crate::command::admin::ADMINISTRATOR;
 use crate::provision::ports::reserve;
 
 pub(crate) const CLUSTER_FILE: &str = "cluster.json";

@@ -21,11 +21,10 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use coffer_join::volume::{init_member, init_node};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use serde_json::json;
-use coffer_join::volume::init_node;
-use coffer_join::volume::init_member;
 
 use crate::provision::bootstrap::{
     CLUSTER_FILE, Founder, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,

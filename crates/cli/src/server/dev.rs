@@ -27,8 +27,8 @@ use tokio::sync::mpsc;
 use crate::provision::bootstrap::{
     Founded, Process, Role, Size, authority_file, load, load_or_found,
 };
-use crate::server::roles::LogArgs;
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
+use crate::ui::logging::LogArgs;
 
 /// How long a new cluster may take until it serves.
 const READY_WITHIN: Duration = Duration::from_secs(60);

@@ -12,62 +12,10 @@ use coffer_service::tls::identity::ProcessIdentity;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
 use crate::provision::bootstrap::Role;
+use crate::ui::logging::LogArgs;
 
 /// Set by a parent that wants its children to end with it: the parent's process id.
 pub(crate) const DIE_WITH_PARENT: &str = "COFFER_DIE_WITH_PARENT";
-
-/// The variable that names a collector.
-const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
-
-/// What is logged, and where traces go.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct LogArgs {
-    /// Which log lines are written, as for `RUST_LOG`
-    #[arg(long, env = "COFFER_LOG", default_value = "info")]
-    pub(crate) log: String,
-    /// Send traces and logs to the collector at this address, by OTLP over gRPC, such as
-    /// `http://127.0.0.1:4317`
-    #[arg(long, value_name = "URL", env = ENDPOINT)]
-    otlp: Option<String>,
-}
-
-/// The collector that the environment names. The variable is often set for all programs of a machine: one that cannot be
-/// used keeps nothing from working.
-pub(crate) fn collector() -> Option<String> {
-    std::env::var(ENDPOINT).ok().filter(|endpoint| telemetry::is_collector(endpoint))
-}
-
-impl LogArgs {
-    /// For servers that are started with this process's environment, where the collector stands.
-    pub(crate) fn of_environment() -> Self {
-        let log = std::env::var("COFFER_LOG").unwrap_or_else(|_| "info".to_owned());
-        Self { log, otlp: None }
-    }
-
-    /// The collector, if there is one.
-    pub(crate) fn collector(&self) -> Option<&str> {
-        // An empty variable is one that is not set: OpenTelemetry says so.
-        let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty());
-        named.filter(|_| self.left_out().is_none())
-    }
-
-    /// What the environment names as a collector and cannot be used. What is asked for by an option has to work.
-    fn left_out(&self) -> Option<&str> {
-        let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty())?;
-        let is_of_environment = std::env::var(ENDPOINT).is_ok_and(|variable| variable == named);
-        (is_of_environment && !telemetry::is_collector(named)).then_some(named)
-    }
-
-    /// Tells of it, once something can be logged.
-    fn warn_of_left_out(&self) {
-        if let Some(endpoint) = self.left_out() {
-            tracing::warn!(
-                endpoint,
-                "{ENDPOINT} is left out, and nothing is exported: expected http://host:port"
-            );
-        }
-    }
-}
 
 /// Arguments of every server role.
 #[derive(Debug, clap::Args)]

@@ -15,9 +15,10 @@ use tokio::process::{Child, Command};
 use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
-use crate::BLOCKING_THREADS_MAX;
+use crate::context::BLOCKING_THREADS_MAX;
 use crate::provision::bootstrap::{self, Process, Role, config_file};
-use crate::server::roles::{DIE_WITH_PARENT, LogArgs, Server};
+use crate::server::roles::{DIE_WITH_PARENT, Server};
+use crate::ui::logging::LogArgs;
 use crate::ui::output;
 
 /// How long a part may take to stop before it is killed.

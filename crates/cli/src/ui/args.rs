@@ -7,41 +7,6 @@ use clap::{Args, Parser};
 use crate::command::Command;
 use crate::ui::sizes;
 
-/// Encrypted, versioned file storage that you run yourself.
-///
-/// Files and their names are encrypted and signed on this machine, and verified when they are read.
-/// Remote paths are absolute: /alice/docs/report.pdf.
-#[derive(Debug, Parser)]
-#[command(name = "coffer", version, after_help = EXIT_CODES)]
-pub(crate) struct Cli {
-    #[command(flatten)]
-    pub(crate) global: Global,
-    #[command(subcommand)]
-    pub(crate) command: Command,
-}
-
-const EXIT_CODES: &str = "\
-Exit codes:
-  0  done
-  1  failed for a reason not listed here
-  2  the command line is wrong
-  3  not found
-  4  already exists
-  5  somebody else changed it in the meantime
-  6  not allowed
-  7  wrong password, or wrong recovery code
-  8  not logged in, or the session has expired
-  9  the cluster cannot be reached or is not ready
- 10  a server's answer does not verify: forged, incomplete or older than what was seen
- 11  a name or an argument is not valid
- 12  not a directory, is a directory, or the directory is not empty
- 13  this machine's disk, files or clock failed
- 14  some of many files failed; each was named
- 15  `doctor` found something wrong
- 16  signed, and nothing changed yet: other administrators have to sign as well
- 17  a server's configuration, or a file that it names, is wrong; each fault was named
- 18  a server's volume, or the folder of a key, is in use, damaged or another's";
-
 /// Options of every command.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Options of every command")]

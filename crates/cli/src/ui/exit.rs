@@ -1,13 +1,16 @@
 //! Exit codes: stable, and listed in `coffer --help`.
 
+#[cfg(feature = "server")]
+mod server;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_authority::EnrolError;
 use coffer_client::ClientError;
-use coffer_model::proposal::ProposalError;
 use coffer_kubernetes::PrepareError;
+use coffer_model::proposal::ProposalError;
 use coffer_service::config::ConfigError;
 use coffer_service::tls::TlsError;
 use coffer_service::tls::identity::IdentityError;
@@ -17,6 +20,10 @@ use crate::ui::output;
 
 /// Something of this machine failed.
 const LOCAL: u8 = 13;
+/// A server's configuration is invalid.
+const CONFIGURATION: u8 = 17;
+/// A volume or key directory is in use, damaged or belongs to another process.
+const VOLUME: u8 = 18;
 /// An answer failed verification.
 const UNVERIFIED: u8 = 10;
 
@@ -80,77 +87,21 @@ pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
     if let Some(Waits { .. }) = error.downcast_ref() {
         return 16;
     }
-    if error.chain().any(is_of_the_configuration) {
-        return 17;
+    if error.chain().any(|cause| cause.is::<ConfigError>() || cause.is::<TlsError>()) {
+        return CONFIGURATION;
     }
-    if error.chain().any(is_of_the_volume) {
-        return 18;
+    #[cfg(feature = "server")]
+    if let Some(number) = server::number_of(error) {
+        return number;
+    }
+    if error.chain().any(|cause| cause.is::<IdentityError>()) {
+        return VOLUME;
     }
     match error.downcast_ref::<ClientError>() {
         Some(error) => number(error),
         None if error.chain().any(|cause| cause.is::<std::io::Error>()) => LOCAL,
         None => 1,
     }
-}
-
-/// Whether another start on this volume would end as this one did.
-fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
-    use coffer_metadata_raft::{MemberError, StoreError};
-    let is_of_store = |error: &StoreError| {
-        matches!(
-            error,
-            StoreError::Open { .. }
-                | StoreError::Foreign { .. }
-                | StoreError::Shortened { .. }
-                | StoreError::Read { .. }
-                | StoreError::Damaged(_)
-        )
-    };
-    // What another error shows as itself is not a cause of it.
-    let is_of_member = |error: &MemberError| match error {
-        MemberError::Store(error) => is_of_store(error),
-        MemberError::Identity(_) | MemberError::StoreLost { .. } | MemberError::OtherLog { .. } => {
-            true
-        }
-        _ => false,
-    };
-    cause.is::<IdentityError>()
-        || matches!(cause.downcast_ref(), Some(EnrolError::Refused { .. }))
-        || matches!(cause.downcast_ref(), Some(coffer_storage_node::Error::Damaged(_)))
-        || cause.downcast_ref().is_some_and(is_of_member)
-}
-
-/// Whether a configuration, or a file that it names, cannot be used.
-fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
-    use coffer_gateway::Error as Gateway;
-    use coffer_metadata_raft::{GroupError, MemberError};
-    use coffer_storage_node::Error as Storage;
-    let is_records = |error: &GroupError| {
-        matches!(
-            error,
-            GroupError::Read { .. }
-                | GroupError::Malformed { .. }
-                | GroupError::Descriptor { .. }
-                | GroupError::Layout { .. }
-        )
-    };
-    let is_of_member = |error: &MemberError| match error {
-        MemberError::Group(error) => is_records(error),
-        MemberError::Tls(_) | MemberError::Setup(_) | MemberError::Certificate { .. } => true,
-        _ => false,
-    };
-    cause.is::<ConfigError>()
-        || cause.is::<TlsError>()
-        || matches!(cause.downcast_ref(), Some(PrepareError::Refused(_)))
-        || cause.downcast_ref().is_some_and(is_of_member)
-        || matches!(
-            cause.downcast_ref(),
-            Some(Storage::ReadDescriptor { .. } | Storage::Malformed(_) | Storage::Descriptor(_))
-        )
-        || matches!(
-            cause.downcast_ref(),
-            Some(Gateway::ReadDescriptor { .. } | Gateway::Malformed(_) | Gateway::Descriptor(_))
-        )
 }
 
 /// Some of many files failed; each was named already.

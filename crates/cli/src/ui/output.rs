@@ -19,8 +19,8 @@ use coffer_model::text;
 use coffer_model::time::utc_text;
 use serde_json::{Value, json};
 
-use crate::examples::with_examples;
-use crate::ui::args::Cli;
+use crate::command::Cli;
+use crate::command::examples::with_examples;
 use crate::ui::exit;
 
 /// The longest answer to a question that is read.
@@ -143,21 +143,6 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
         return format!("{bytes} bytes");
     }
     format!("{} ({bytes} bytes)", size_text(bytes))
-}
-
-/// What makes a shell complete our commands.
-pub(crate) fn completion(shell: clap_complete::Shell) {
-    let mut text = Vec::new();
-    clap_complete::generate(shell, &mut with_examples(Cli::command()), "coffer", &mut text);
-    print(String::from_utf8_lossy(&text).trim_end());
-}
-
-/// One manual page for each command.
-pub(crate) fn man_pages(dir: &Path) -> Result<()> {
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
-    clap_mangen::generate_to(with_examples(Cli::command()), dir)
-        .with_context(|| format!("cannot write into {}", dir.display()))?;
-    Ok(())
 }
 
 /// A value for programs.

@@ -76,9 +76,9 @@ mod tests {
     use coffer_model::object::{Leaf, LeafHash, Object};
 
     use super::*;
+    use crate::local::state_dir::StateDir;
     use crate::metadata::verify::Checked;
     use crate::testing::{FakeCluster, TestUser};
-    use crate::local::state_dir::StateDir;
     use crate::types::clock::LogClock;
 
     fn account(user: &TestUser) -> Account {

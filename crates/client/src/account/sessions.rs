@@ -14,8 +14,8 @@ use coffer_proto::QUERIES_PER_READ;
 
 use crate::metadata::commit::PlannedOp;
 use crate::session::Session;
-use crate::types::error::ClientError;
 use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
 
 /// What begins and ends sessions in the audit log.
 const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
@@ -64,9 +64,10 @@ impl Session {
         let ids: Vec<CertificateHash> = opened.keys().copied().collect();
         let mut open = Vec::new();
         for some in ids.chunks(QUERIES_PER_READ) {
-            let leaves =
-                futures_util::future::try_join_all(some.iter().map(|id| self.metadata.session_leaf(*id)))
-                    .await?;
+            let leaves = futures_util::future::try_join_all(
+                some.iter().map(|id| self.metadata.session_leaf(*id)),
+            )
+            .await?;
             for (id, leaf) in some.iter().zip(leaves) {
                 let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
                 let content = &certificate.certificate;

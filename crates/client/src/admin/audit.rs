@@ -18,8 +18,8 @@ pub use self::seals::{LogCheck, LogReport};
 use crate::admin::Administration;
 use crate::session::Session;
 use crate::transport::{Credentials, Transport};
-use crate::types::error::ClientError;
 use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
 
 /// Lines of one page.
 const PAGE_SIZE: u32 = 1000;

@@ -18,10 +18,10 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::{Base, Rejection};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::types::clock::now_ns;
 use crate::file::edit::{Made, Plan, too_many_slots};
 use crate::file::reader::Content;
 use crate::metadata::commit::SLOT_CHANGE_BYTES;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 
 use crate::file::input::Source;
@@ -225,5 +225,3 @@ impl Session {
         })
     }
 }
-
-

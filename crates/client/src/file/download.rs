@@ -9,21 +9,20 @@ use coffer_crypto::content::Attrs;
 use coffer_crypto::plaintext::Plaintext;
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
-use futures_util::stream::{StreamExt, TryStreamExt};
 use coffer_model::op::Op;
+use futures_util::stream::{StreamExt, TryStreamExt};
 
 use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
 use crate::file::upload::blocking;
-use crate::metadata::inode::plain_attrs;
 use crate::local::dir::{LocalDir, Unfinished};
-use crate::metadata::inode::{Found, open_attributes};
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::{Found, open_attributes, plain_attrs};
+use crate::metadata::shares::PUBLIC;
 use crate::namespace::resolve::all_of_a_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
-use crate::metadata::commit::PlannedOp;
-use crate::metadata::shares::PUBLIC;
 
 /// Permission bits of a local file where the remote one has no attributes to say them.
 const FILE_MODE: u32 = 0o600;
@@ -256,10 +255,6 @@ impl Session {
     }
 }
 
-
-
-
-
 /// Names one version of a file under one local name, so that a later attempt finds what an earlier one has left.
 fn mark(content: &Content, name: &Path) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
@@ -289,7 +284,11 @@ pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Resul
     };
     let counted = async {
         let inode = session.stat(&publication).await?.inode.ok_or(ClientError::Stopped)?;
-        session.metadata.changes()?.apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new())).await
+        session
+            .metadata
+            .changes()?
+            .apply(PlannedOp::new(Op::CountDownload { inode }, Vec::new()))
+            .await
     };
     match Box::pin(counted).await {
         Ok(Ok(_)) => {}
@@ -298,5 +297,3 @@ pub(crate) async fn count_fetched(session: &Session, path: &RemotePath) -> Resul
     }
     Ok(())
 }
-
-

@@ -18,19 +18,20 @@ use coffer_model::time::LogTime;
 use coffer_proto::SLOTS_PER_QUERY;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
-use crate::types::clock::now_ns;
 use crate::chunk::manifest::Manifest;
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
 use crate::file::upload::{Seal, earliest, listed};
 use crate::history::versions::Which;
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
-use crate::metadata::inode::{Found, Keys, open_attributes, seal_attributes, seal_version_info};
+use crate::metadata::inode::{
+    Found, Keys, attrs_and_head, open_attributes, seal_attributes, seal_version_info,
+};
 use crate::metadata::verify::{Checked, Listing, Vault};
 use crate::namespace::names::check_etag;
 use crate::namespace::resolve::{Place, all_of_a_small_file};
-use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions, WriteOptions};
 use crate::types::progress::{Progress, Report, Silent, Tally};
@@ -174,13 +175,10 @@ impl Session {
     }
 
     /// Makes a symbolic link that points at `target`, whatever that is.
-    pub async fn symlink(
-        &self,
-        path: &RemotePath,
-        target: &[u8],
-    ) -> Result<(), ClientError> {
+    pub async fn symlink(&self, path: &RemotePath, target: &[u8]) -> Result<(), ClientError> {
         let source = Source::Memory(target.into());
-        let options = PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
+        let options =
+            PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
         let put = self.put_source(Kind::Symlink, source, path, &options, false, &Silent).await;
         put.map(|_| ())
     }
@@ -241,7 +239,9 @@ impl Session {
                             open.push((from, to, (stat.mode, stat.mtime_ns)));
                         }
                         _ => match self.copy_one(&still, &from, &to, None, progress).await {
-                            Err(error @ ClientError::Denied { .. }) if found.secret.keys().is_err() => {
+                            Err(error @ ClientError::Denied { .. })
+                                if found.secret.keys().is_err() =>
+                            {
                                 left_out.get_or_insert(error);
                             }
                             done => done?,
@@ -255,21 +255,13 @@ impl Session {
     }
 
     /// Sets the permission bits of a file or directory.
-    pub async fn set_mode(
-        &self,
-        path: &RemotePath,
-        mode: u32,
-    ) -> Result<(), ClientError> {
+    pub async fn set_mode(&self, path: &RemotePath, mode: u32) -> Result<(), ClientError> {
         self.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
     }
 
     /// Sets the time of the last change. Of a file it is part of its version, so it makes a new one
     /// with the same content.
-    pub async fn set_mtime(
-        &self,
-        path: &RemotePath,
-        mtime_ns: i64,
-    ) -> Result<(), ClientError> {
+    pub async fn set_mtime(&self, path: &RemotePath, mtime_ns: i64) -> Result<(), ClientError> {
         if !matches!(self.place(path, attrs_and_head()).await?, Place::Name(located)
             if located.found.as_ref().is_some_and(|found| found.kind() == Kind::File))
         {
@@ -589,14 +581,6 @@ impl Session {
         self.put_source(found.kind(), source, to, options, false, progress).await.map(|_| ())
     }
 }
-
-
-
-
-
-
-
-
 
 /// Why a change of so much is not one write.
 pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {

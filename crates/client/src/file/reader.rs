@@ -20,11 +20,11 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use crate::chunk::manifest::{bad_page, by_hash};
 use crate::chunk::peers::{FileSources, PeerId};
 use crate::chunk::transfer::Fetched;
+use crate::file::download::count_fetched;
 use crate::file::upload::class_bytes;
 use crate::metadata::inode::{FileKeys, Found, open_version_info};
 use crate::metadata::verify::{Checked, Vault};
 use crate::namespace::resolve::SMALL_FILE_SLOTS;
-use crate::file::download::count_fetched;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -193,7 +193,8 @@ impl Session {
         if key.is_none() {
             return Err(ClientError::IsADirectory { what: path.to_owned() });
         }
-        let head = self.metadata.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
+        let head =
+            self.metadata.head_of(found.inode(), &found.vault, version, SMALL_FILE_SLOTS).await?;
         let (head, answer) = head
             .filter(|_| version > 0)
             .ok_or_else(|| ClientError::not_found(format!("version {version} of {path}")))?;

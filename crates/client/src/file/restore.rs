@@ -10,20 +10,18 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
 use crate::history::past::{Moment, history_since};
-use crate::types::stat::How;
 use crate::history::versions::{Period, Which};
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::inode::{Directory, Found};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
 use crate::metadata::verify::Checked;
 use crate::namespace::names::{self, check_etag, required};
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::metadata::inode::{attrs_and_head, nothing};
 use crate::session::Session;
-use crate::types::stat::Stat;
+use crate::tree::restore;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::Silent;
-use crate::tree::restore;
+use crate::types::stat::{How, Stat};
 
 /// A file or directory that was restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,17 +70,15 @@ impl Session {
     }
 
     /// Restores what was removed under a name, also from a directory that was removed or replaced since.
-    pub async fn undelete(
-        &self,
-        path: &RemotePath,
-    ) -> Result<Vec<AccessEffect>, ClientError> {
+    pub async fn undelete(&self, path: &RemotePath) -> Result<Vec<AccessEffect>, ClientError> {
         match history_since(self).await {
             // A cluster of a release that keeps no history, or one that is getting ready for it.
             Ok(0) | Err(ClientError::OtherRelease) => {
                 names::undelete(self, path).await.map(|()| Vec::new())
             }
             // Not in the place of what somebody makes there meanwhile.
-            Ok(_) => self.restore_if(path, Which::Last, path, Some(""))
+            Ok(_) => self
+                .restore_if(path, Which::Last, path, Some(""))
                 .await
                 .map(|restored| restored.access),
             Err(error) => Err(error),
@@ -268,8 +264,6 @@ impl Session {
         head.map(|(head, _)| head).ok_or_else(|| ClientError::not_found(&item.shown))
     }
 }
-
-
 
 /// The op that makes an older version of a file its next one. Nothing is encrypted again.
 pub(crate) fn restoring(

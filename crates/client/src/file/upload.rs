@@ -32,13 +32,13 @@ use tokio::sync::OwnedSemaphorePermit;
 use self::goal::Goal;
 use self::named::NamedRequest;
 pub(crate) use self::seal::{Seal, class_bytes};
-use crate::types::clock::now_ns;
 use crate::chunk::manifest::Manifest;
 use crate::file::lease::{Promise, due};
 use crate::local::cache::ChunkCache;
 use crate::local::journal::{JOURNALED_BYTES_MIN, Stamp};
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::metadata::inode::{Directory, FIRST_KEY, Found, Wrapped, seal_entry};
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::{Note, Progress, Report, Silent, Tally};
@@ -174,8 +174,7 @@ impl Session {
         progress: &dyn Progress,
     ) -> Result<Report, ClientError> {
         let source = Source::stream(reader, name);
-        self
-            .put_source(Kind::File, source, remote, options, options.write_id.is_some(), progress)
+        self.put_source(Kind::File, source, remote, options, options.write_id.is_some(), progress)
             .await
     }
 
@@ -188,8 +187,7 @@ impl Session {
         options: &PutOptions,
     ) -> Result<Report, ClientError> {
         let source = Source::Memory(bytes.into());
-        self
-            .put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
+        self.put_source(Kind::File, source, remote, options, options.write_id.is_some(), &Silent)
             .await
     }
 
@@ -716,10 +714,6 @@ impl Session {
     }
 }
 
-
-
-
-
 /// The path that is shown, as one that can be followed.
 pub(crate) fn remote_path(shown: &str) -> Result<RemotePath, ClientError> {
     shown.parse().map_err(|why| ClientError::InvalidName { name: shown.to_owned(), why })
@@ -835,7 +829,6 @@ fn attributes_of(listed: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ClientError> {
     }
     Ok(xattrs)
 }
-
 
 /// The time of a local file's last change, as files have it.
 pub(crate) fn mtime_ns(found: &std::fs::Metadata) -> i64 {

@@ -64,4 +64,3 @@ impl Session {
 pub(crate) async fn history_since(session: &Session) -> Result<u64, ClientError> {
     Ok(session.metadata.revisions_at(u64::MAX).await?.first)
 }
-

@@ -8,19 +8,17 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::RemotePath;
 use coffer_model::time::LogTime;
 
-use crate::types::stat::How;
 use crate::namespace::names::Page;
 use crate::types::error::ClientError;
+use crate::types::stat::How;
 
 use crate::session::Session;
-use crate::types::stat::Stat;
-use crate::types::stat::TrashItem;
+use crate::types::stat::{Stat, TrashItem};
 
 /// Rows asked for at a time.
 const PAGE: u32 = 256;
 /// What the token of a page begins with; one of another listing is no token.
 const TRASH_TOKEN: u8 = 4;
-
 
 /// Where a list goes on.
 #[derive(BorshSerialize, BorshDeserialize)]
@@ -69,21 +67,21 @@ impl Session {
         let after = match token {
             Some(token) => {
                 let token = hex::decode(token).ok();
-                let token = token.and_then(|bytes| decode::<(u8, Token)>("page token", &bytes).ok());
+                let token =
+                    token.and_then(|bytes| decode::<(u8, Token)>("page token", &bytes).ok());
                 let token = token.filter(|(kind, _)| *kind == TRASH_TOKEN);
                 let (_, Token { since_ms, inode }) = token.ok_or(ClientError::WrongPageToken)?;
                 Some((since_ms, InodeId::from_bytes(inode)))
             }
             None => None,
         };
-        let (items, next) =
-            self.metadata.trashed((&path, directory), replaced, (page_size.clamp(1, PAGE), after)).await?;
+        let (items, next) = self
+            .metadata
+            .trashed((&path, directory), replaced, (page_size.clamp(1, PAGE), after))
+            .await?;
         let next = next.map(|(since_ms, inode)| {
             hex::encode(encode(&(TRASH_TOKEN, Token { since_ms, inode: *inode.as_bytes() })))
         });
         Ok(Page { items, next })
     }
-
 }
-
-

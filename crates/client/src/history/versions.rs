@@ -11,18 +11,14 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::{EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::time::LogTime;
 
-use crate::metadata::inode::{Directory, Found, open_version_info};
+use crate::metadata::inode::{Directory, Found, Located, open_version_info};
+use crate::metadata::verify::history::{PERIODS_MAX, VERSIONS_PAGE};
 use crate::metadata::verify::{Held, Vault};
 use crate::namespace::names::Page;
-use crate::metadata::inode::Located;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
-use crate::types::stat::VersionInfo;
 use crate::types::error::ClientError;
-use crate::types::stat::Gone;
-use crate::types::stat::How;
-use crate::metadata::verify::history::PERIODS_MAX;
-use crate::metadata::verify::history::VERSIONS_PAGE;
+use crate::types::stat::{Gone, How, VersionInfo};
 
 /// What the token of a page begins with; one of another listing is no token.
 const VERSIONS_TOKEN: u8 = 3;
@@ -37,8 +33,6 @@ pub enum Which {
     /// What it held at this revision.
     Revision(u64),
 }
-
-
 
 /// A time for which a path led to one file or directory.
 #[derive(Clone)]
@@ -152,7 +146,8 @@ impl Session {
                 scope == Scope::WithTrash && above.gone.is_none_or(|gone| gone.how != How::Moved);
             let tag = above.directory.secret.name_tag(name);
             let held = match self
-                .metadata.held(&above.directory, tag, if with_trash { 0 } else { above.from })
+                .metadata
+                .held(&above.directory, tag, if with_trash { 0 } else { above.from })
                 .await
             {
                 // It was purged, or moved out of the user's reach.
@@ -233,10 +228,7 @@ impl Session {
     }
 
     /// All that a path has held, newest first: versions of files, and directories.
-    pub async fn versions(
-        &self,
-        path: &RemotePath,
-    ) -> Result<Vec<VersionInfo>, ClientError> {
+    pub async fn versions(&self, path: &RemotePath) -> Result<Vec<VersionInfo>, ClientError> {
         let mut page = self.versions_page(path, VERSIONS_PAGE, None).await?;
         let mut versions = page.items;
         while let Some(token) = page.next {
@@ -264,9 +256,9 @@ impl Session {
             None => None,
         };
         let is_next = |period: &Period| {
-            token
-                .as_ref()
-                .is_none_or(|token| (period.from, period.found.inode()) == (token.from, token.inode))
+            token.as_ref().is_none_or(|token| {
+                (period.from, period.found.inode()) == (token.from, token.inode)
+            })
         };
         let start = periods.iter().position(is_next).ok_or(ClientError::WrongPageToken)?;
         let mut seen: BTreeSet<InodeId> =
@@ -352,8 +344,10 @@ impl Session {
                 }
                 continue;
             }
-            if let Some(number) =
-                self.metadata.newest_version(period.found.inode(), &period.found.vault, revision).await?
+            if let Some(number) = self
+                .metadata
+                .newest_version(period.found.inode(), &period.found.vault, revision)
+                .await?
             {
                 return Ok((period, Some(number)));
             }
@@ -370,7 +364,6 @@ impl Session {
             _ => Ok(None),
         }
     }
-
 
     /// All that a path has led to, the latest first.
     pub async fn inodes_of(&self, path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
@@ -396,7 +389,6 @@ fn directory_version(period: &Period) -> VersionInfo {
     }
 }
 
-
 /// Where a list of what a path has held goes on.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct VersionsToken {
@@ -418,7 +410,3 @@ impl VersionsToken {
         Some(token).filter(|_| kind == VERSIONS_TOKEN)
     }
 }
-
-
-
-

@@ -25,9 +25,9 @@ use rustix::io::Errno;
 use rustix::process::{Resource, geteuid, getrlimit};
 
 use crate::local::trash::TRASH;
-use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 use crate::types::filter::is_spare;
+use crate::types::stat::Stat;
 
 /// Permission bits that are taken over. Not setuid and setgid: who gets a file must not lend its
 /// rights to whoever runs it.
@@ -480,11 +480,9 @@ pub(crate) fn files_in_flight(wanted: usize) -> usize {
     allowed.map_or(wanted, |allowed| wanted.min(allowed).max(1))
 }
 
-
 fn spare_name() -> String {
     format!("{SPARE_PREFIX}{}{SPARE_SUFFIX}", hex::encode(random_bytes::<8>()))
 }
-
 
 fn kind_of(file_type: FileType) -> Kind {
     match file_type {

@@ -22,9 +22,9 @@ use coffer_model::signing::Signer;
 use coffer_proto::v1 as pb;
 
 use crate::metadata::connection::Connection;
+use crate::types::clock::{self, LogClock};
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::util::batch::{Batcher, Limits, Pending, Weight};
-use crate::types::clock::{self, LogClock};
 
 use crate::metadata::verify::Vault;
 use crate::transport::{Credentials, Transport};

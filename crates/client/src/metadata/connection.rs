@@ -14,8 +14,8 @@ use crate::local::watermarks::Seen;
 use crate::metadata::known_keys::People;
 use crate::metadata::verify::{Vault, Verifier};
 use crate::transport::{Credentials, Transport, pinning};
-use crate::types::error::ClientError;
 use crate::types::clock::LogClock;
+use crate::types::error::ClientError;
 
 /// A session's connection to its cluster.
 pub(crate) struct Connection {

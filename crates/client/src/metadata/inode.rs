@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use coffer_crypto::content::{Attrs, VersionInfo};
+use coffer_crypto::content::{Attrs, Mode, VersionInfo, Xattrs};
 use coffer_crypto::keys::{ChildSecret, DirectorySecret, FileKey, ObjectKey};
 use coffer_crypto::names::NameContext;
 use coffer_crypto::padding::Padding;
@@ -18,21 +18,18 @@ use coffer_crypto::seal::{
 use coffer_crypto::wrap::WrapContext;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId, WriteId};
-use coffer_model::name::FileName;
+use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::{
     AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind, LeafHash, VAULT_ROOT_WRAP,
     key_in_wrap,
 };
-use coffer_crypto::content::Mode;
-use coffer_crypto::content::Xattrs;
-use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
 
+use crate::metadata::Metadata;
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{Checked, Vault};
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
-use crate::metadata::Metadata;
 
 /// The generation of the key that something new has.
 pub(crate) const FIRST_KEY: u32 = 1;
@@ -462,13 +459,9 @@ pub(crate) fn seal_version_info(
 /// Permission bits of a new home.
 pub(crate) const HOME_MODE: u32 = 0o755;
 
-
-
 pub(crate) fn plain_attrs(mode: u32, mtime_ns: i64) -> Attrs {
     Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: Xattrs::default() }
 }
-
-
 
 /// What a leaf of a name is called.
 pub(crate) fn tombstone(
@@ -481,8 +474,6 @@ pub(crate) fn tombstone(
     let hash = LeafHash::of(cluster, &object, Some(found.hash), &sealed);
     (leaf, hash)
 }
-
-
 
 /// A name in a directory that exists.
 pub(crate) struct Located {
@@ -504,8 +495,6 @@ impl Located {
     }
 }
 
-
-
 /// Mode, times, and the current version without slots.
 pub(crate) fn attrs_and_head() -> pb::Want {
     pb::Want { attrs: true, head: true, ..pb::Want::default() }
@@ -520,8 +509,6 @@ pub(crate) fn nothing() -> pb::Want {
 pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
     directory.join(name.clone()).map_err(|why| ClientError::invalid_name(name.as_str(), why))
 }
-
-
 
 impl Metadata {
     /// What is known about a verified name.
@@ -555,4 +542,3 @@ impl Metadata {
         Ok(stat)
     }
 }
-

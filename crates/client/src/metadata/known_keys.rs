@@ -18,8 +18,8 @@ use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 use crate::local::state_dir::{make_parent, read_if_there};
-use crate::metadata::verify::Principal;
 use crate::metadata::Metadata;
+use crate::metadata::verify::Principal;
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
@@ -123,8 +123,6 @@ impl People {
 }
 
 impl Metadata {
-
-
     /// The user or group with a name, whose identity is the one that was met first.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let found = self.connection().principal_named(name).await?;
@@ -164,5 +162,3 @@ impl Metadata {
         self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
     }
 }
-
-

@@ -13,10 +13,9 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, VAULT_ROOT_WRAP};
 use coffer_proto::v1 as pb;
 use tokio::sync::Mutex;
 
-use crate::metadata::inode::{Directory, Found, Secret};
-use crate::metadata::verify::{ShareList, SharedRoot};
-use crate::metadata::inode::Located;
 use crate::metadata::Metadata;
+use crate::metadata::inode::{Directory, Found, Located, Secret};
+use crate::metadata::verify::{ShareList, SharedRoot};
 use crate::types::error::ClientError;
 
 /// How long a list is cached. Servers reject a revoked user regardless.
@@ -244,5 +243,3 @@ pub(crate) fn highest_roles(roots: Vec<SharedRoot>) -> Vec<SharedRoot> {
 
 /// The name of the directory.
 pub(crate) const PUBLIC: &str = "public";
-
-

@@ -23,7 +23,6 @@ impl Metadata {
         std::mem::take(&mut skipped.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-
     /// Records a failure if the session is tolerant, and returns it otherwise.
     pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {
         let Some(skipped) = &self.skipped else { return Err(error) };

@@ -7,13 +7,12 @@ use coffer_crypto::content::Xattrs;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 
-use crate::metadata::inode::{Directory, Found, open_attributes};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, open_attributes};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
-use crate::types::stat::Stat;
 use crate::types::error::ClientError;
+use crate::types::stat::Stat;
 
 /// Entries requested per page.
 const PAGE: u32 = 500;

@@ -12,13 +12,13 @@ use coffer_model::id::{InodeId, NameTag};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 
+use crate::metadata::inode::attrs_and_head;
 use crate::metadata::verify::{Listing, Position};
 use crate::namespace::names::Page;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::attrs_and_head;
-use crate::types::stat::EntryInfo;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::types::stat::EntryInfo;
 
 /// What the token of a search begins with; one of another listing is no token.
 const FIND_TOKEN: u8 = 5;

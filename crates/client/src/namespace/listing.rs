@@ -10,26 +10,17 @@ use bytes::Bytes;
 use coffer_model::id::{InodeId, NameTag};
 use coffer_proto::{PAGE_SIZE_MAX, QUERIES_PER_READ};
 
-use crate::metadata::inode::{Directory, Found};
+use crate::metadata::inode::{Directory, Found, attrs_and_head};
 use crate::metadata::verify::{LIST_ATTEMPTS, ListStop, Listing};
-use crate::metadata::inode::attrs_and_head;
-use crate::types::stat::EntryInfo;
 use crate::session::Session;
+use crate::session::listings::{Listed, Names};
 use crate::types::error::ClientError;
-use crate::session::listings::Listed;
-use crate::session::listings::Names;
+use crate::types::stat::EntryInfo;
 
 /// Entries asked for at a time.
 const LIST_PAGE: u32 = 500;
 /// Where more names than this have changed, the directory is listed anew.
 const CHANGED_MAX: usize = QUERIES_PER_READ;
-
-
-
-
-
-
-
 
 /// The hashes of what was found, as a server tells them.
 fn leaves_of(found: &Found) -> Bytes {
@@ -165,7 +156,8 @@ impl Session {
     ) -> Result<Option<Vec<(NameTag, Listed)>>, ClientError> {
         let mut fetched = Vec::with_capacity(wanted.len());
         let tags: Vec<NameTag> = wanted.iter().map(|(tag, _)| *tag).collect();
-        for ((tag, leaves), found) in wanted.iter().zip(self.metadata.look_up_tags(directory, &tags).await?)
+        for ((tag, leaves), found) in
+            wanted.iter().zip(self.metadata.look_up_tags(directory, &tags).await?)
         {
             let Some(found) = found else { return Ok(None) };
             let listed = self.listed(&found)?;

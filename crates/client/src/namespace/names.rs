@@ -13,23 +13,20 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_proto::v1 as pb;
 
-use crate::types::clock::now_ns;
-use crate::metadata::inode::plain_attrs;
+use crate::admin::audit::names;
 use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{
-    Directory, FIRST_KEY, Found, Keys, Secret, Wrapped, open_attributes, open_version_info,
-    seal_attributes, seal_entry,
+    Directory, FIRST_KEY, Found, Keys, Located, Secret, Wrapped, attrs_and_head, nothing,
+    open_attributes, open_version_info, plain_attrs, seal_attributes, seal_entry,
 };
 use crate::metadata::verify::{Current, ListStop, Listing, Position};
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::metadata::inode::Located;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::{attrs_and_head, nothing};
-use crate::types::stat::{EntryInfo, Stat};
 use crate::session::Session;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
-use crate::admin::audit::names;
+use crate::types::stat::{EntryInfo, Stat};
 
 /// Permission bits of a new directory where nothing else is known.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -140,17 +137,14 @@ impl Session {
             items.push(EntryInfo { name, deleted, stat: self.metadata.describe(&found)? });
         }
         items.sort_by(|one, other| one.name.cmp(&other.name));
-        let next = (!listing.ended)
-            .then(|| ListToken { directory: inode, deleted, position: listing.position() }.encode());
+        let next = (!listing.ended).then(|| {
+            ListToken { directory: inode, deleted, position: listing.position() }.encode()
+        });
         Ok(Page { items, next })
     }
 
     /// Makes a directory. With `parents`, also those above it, and one that exists is good.
-    pub async fn mkdir(
-        &self,
-        path: &RemotePath,
-        parents: bool,
-    ) -> Result<(), ClientError> {
+    pub async fn mkdir(&self, path: &RemotePath, parents: bool) -> Result<(), ClientError> {
         self.mkdir_as(path, parents, (DIRECTORY_MODE, now_ns())).await
     }
 
@@ -396,7 +390,6 @@ impl Session {
         Ok(entries)
     }
 
-
     async fn stat_root(&self, root: &Directory) -> Result<Stat, ClientError> {
         let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
         let key = Keys::Directory(root);
@@ -409,10 +402,6 @@ impl Session {
         })
     }
 }
-
-
-
-
 
 pub(crate) async fn remove(
     session: &Session,
@@ -431,7 +420,6 @@ pub(crate) async fn remove(
     };
     session.remove_where(path, only_files, false, if_etag).await
 }
-
 
 pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
     let mut attempts = session.attempts(path.to_string());
@@ -489,7 +477,6 @@ pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
     let op = Op::Require { inode: found.inode(), head };
     Some(PlannedOp::within(&found.vault, op, Vec::new()))
 }
-
 
 /// Part of a listing, and how to go on.
 #[derive(Clone, Debug, PartialEq, Eq)]

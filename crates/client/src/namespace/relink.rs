@@ -10,13 +10,12 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 
-use crate::metadata::inode::tombstone;
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::inode::{Found, Wrapped, child_secret, seal_entry};
+use crate::metadata::inode::{
+    Found, Located, Wrapped, child_secret, join, nothing, seal_entry, tombstone,
+};
 use crate::metadata::verify::{Current, Vault};
 use crate::namespace::acl::rotate::deferred;
-use crate::metadata::inode::Located;
-use crate::metadata::inode::{join, nothing};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -85,8 +84,11 @@ impl Session {
             if located.found.as_ref().is_none_or(|found| found.hash != removed) {
                 return Ok(linked);
             }
-            let op =
-                self.link_op(&self.metadata.current(parent, displaced).await?, &located, Some(removed))?;
+            let op = self.link_op(
+                &self.metadata.current(parent, displaced).await?,
+                &located,
+                Some(removed),
+            )?;
             self.metadata.changes()?.apply(op).await?.ok();
         }
         Err(ClientError::Refused {
@@ -137,7 +139,8 @@ impl Session {
         };
         let mut reparented = Vec::new();
         for (_, share) in &shares {
-            if (crosses || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await? {
+            if (crosses || share.vault.has_new_parent()) && self.metadata.is_in_place(share).await?
+            {
                 reparented.push(share);
             }
         }

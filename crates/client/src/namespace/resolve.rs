@@ -11,14 +11,10 @@ use coffer_model::id::NameTag;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_proto::v1 as pb;
 
-use crate::metadata::inode::{Directory, Found, Secret};
+use crate::metadata::inode::{Directory, Found, Located, Secret, nothing};
 use crate::metadata::verify::Vault;
 use crate::session::Session;
 use crate::types::error::ClientError;
-use crate::metadata::inode::Located;
-use crate::metadata::inode::nothing;
-
-
 
 /// The slots of a small file as well.
 pub(crate) fn all_of_a_small_file() -> pb::Want {
@@ -65,8 +61,6 @@ impl Place {
         }
     }
 }
-
-
 
 impl Session {
     /// Finds what a path leads to. Everything but the last name must exist.
@@ -163,8 +157,11 @@ impl Session {
             let guess = self.guess(&at, &names[done..]);
             let complete = done + guess.tags.len() == names.len();
             let wanted = if complete { want } else { nothing() };
-            let mut steps =
-                self.metadata.follow_tags(&at, &guess.tags, &guess.directories, wanted).await?.into_iter();
+            let mut steps = self
+                .metadata
+                .follow_tags(&at, &guess.tags, &guess.directories, wanted)
+                .await?
+                .into_iter();
             for number in 0..guess.tags.len() {
                 let last = done + 1 == names.len();
                 let Some((parent, found)) = steps.next() else {
@@ -226,4 +223,3 @@ fn above(path: &RemotePath, last: usize) -> String {
 fn missing(path: &RemotePath, at: usize) -> ClientError {
     ClientError::not_found(above(path, at))
 }
-

@@ -3,9 +3,9 @@
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 
-use crate::types::stat::{EntryInfo, Stat};
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::types::stat::{EntryInfo, Stat};
 
 /// One name of a tree that is walked.
 #[derive(Clone, Debug, PartialEq, Eq)]

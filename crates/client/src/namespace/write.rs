@@ -5,8 +5,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::op::Rejection;
 use coffer_proto::v1 as pb;
 
-use crate::metadata::inode::{Directory, Found};
-use crate::metadata::inode::Located;
+use crate::metadata::inode::{Directory, Found, Located};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;

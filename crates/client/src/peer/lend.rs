@@ -16,8 +16,8 @@ use crate::file::reader::Content;
 use crate::file::upload::blocking;
 use crate::local::cache::ChunkCache;
 use crate::session::Session;
-use crate::types::stat::Stat;
 use crate::types::error::ClientError;
+use crate::types::stat::Stat;
 use crate::util::rate_limit::RateLimit;
 
 /// More than a chunk is longer than what is sealed in it.

@@ -19,12 +19,11 @@ use serde::{Deserialize, Serialize};
 
 pub use self::send::Outgoing;
 use crate::file::reader::Content;
-use crate::metadata::inode::{Found, Secret};
+use crate::metadata::inode::{Found, Secret, attrs_and_head};
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{Listing, SharedRoot};
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{Entry, join, or_omit, parse_path};
-use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
@@ -198,7 +197,6 @@ impl Session {
         }
     }
 }
-
 
 /// Under which name it is noted what was read.
 fn key_of(from: &UserName, group: Option<&UserName>) -> String {

@@ -17,13 +17,13 @@ use coffer_model::op::Op;
 pub use self::search::Published;
 use self::update::{Pair, update};
 use crate::metadata::commit::PlannedOp;
+use crate::metadata::shares::PUBLIC;
 use crate::namespace::acl::sharing::AccessGrant;
 use crate::namespace::entries::{Entry, join, parse_path, tree_size};
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 use crate::types::progress::Progress;
-use crate::metadata::shares::PUBLIC;
 
 /// The longest description.
 const ABOUT_BYTES_MAX: usize = 1000;
@@ -133,9 +133,6 @@ impl Session {
         Ok(path)
     }
 }
-
-
-
 
 impl Plan {
     async fn new(

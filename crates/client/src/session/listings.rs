@@ -1,16 +1,10 @@
 //! A cache of directory listings, so that listing a directory again fetches only what has changed.
 
-
-use std::collections::HashMap;
-use std::collections::VecDeque;
-use std::sync::Arc;
-use std::sync::Mutex;
-use std::sync::MutexGuard;
-use std::sync::PoisonError;
+use std::collections::{HashMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-use coffer_model::id::InodeId;
-use coffer_model::id::NameTag;
+use coffer_model::id::{InodeId, NameTag};
 
 use crate::types::stat::EntryInfo;
 
@@ -81,5 +75,3 @@ impl Kept {
         }
     }
 }
-
-

@@ -20,6 +20,7 @@ use crate::chunk::transfer::Chunks;
 use crate::local::journal::Journal;
 use crate::local::state_dir::StateDir;
 use crate::local::watermarks::Seen;
+use crate::metadata::Metadata;
 use crate::metadata::commit::{Changes, PlannedOp};
 use crate::metadata::connection::{Connection, LiveDescriptor};
 use crate::metadata::inode::{Directory, Found};
@@ -29,10 +30,9 @@ use crate::metadata::verify::{Checkpoints, Questions, Vault, Verifier};
 use crate::session::listings::Remembered;
 use crate::session::state::SessionState;
 use crate::transport::{Credentials, Transport};
-use crate::types::error::ClientError;
 use crate::types::clock::LogClock;
+use crate::types::error::ClientError;
 use crate::util::conflict::{ConflictQueues, ConflictRetry};
-use crate::metadata::Metadata;
 
 /// The folder, below the user's own, of chunks for other machines.
 pub(super) const PEER_FOLDER: &str = "peer";
@@ -145,12 +145,9 @@ impl Session {
         self.metadata.connection()
     }
 
-
     pub(crate) fn sources(&self) -> &Arc<Sources> {
         &self.shared.sources
     }
-
-
 
     /// Held while a directory's key is rotated, so that concurrent writes do it once.
     pub(crate) fn rotating(&self) -> &tokio::sync::Mutex<()> {
@@ -161,12 +158,9 @@ impl Session {
         &self.shared.listings
     }
 
-
     pub(crate) fn chunks(&self) -> &Chunks {
         &self.shared.chunks
     }
-
-
 
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {

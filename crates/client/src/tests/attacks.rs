@@ -18,11 +18,11 @@ use coffer_service::grpc::status::status;
 use tonic::Code;
 
 use super::{MIB, World, noise, path, read};
-use crate::metadata::verify::{Proven, object_query};
+use crate::local::state_dir::StateDir;
 use crate::metadata::inode::attrs_and_head;
+use crate::metadata::verify::{Proven, object_query};
 use crate::session::Session;
 use crate::session::state::SessionFile;
-use crate::local::state_dir::StateDir;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 

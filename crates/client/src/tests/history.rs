@@ -9,11 +9,11 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::history::past::Moment;
-use crate::types::stat::How;
 use crate::history::versions::Which;
 use crate::tree::restore::{SetBack, SetBackMode};
 use crate::types::options::Guards;
 use crate::types::progress::Silent;
+use crate::types::stat::How;
 
 /// What a path has held, newest first: its number, its length, and how it left.
 async fn rows(world: &World, of: &str) -> Vec<(u64, u64, Option<How>)> {

@@ -162,8 +162,7 @@ async fn who_was_removed_opens_nothing_new() {
     );
     let old = keys.head.as_ref().unwrap();
     assert!(crate::metadata::inode::open_version_info(&cluster, keys.inode(), file, old).is_ok());
-    let g =
-        carol.locate(&path("/ada/d/sub/g"), crate::metadata::inode::nothing()).await.unwrap();
+    let g = carol.locate(&path("/ada/d/sub/g"), crate::metadata::inode::nothing()).await.unwrap();
     let (g, parent) = (g.found.unwrap(), &known.parent);
     let opened = crate::metadata::inode::child_secret(&cluster, parent, &g.entry);
     assert!(opened.is_err(), "the key of a new file");

@@ -14,11 +14,10 @@ use super::trees::{plant, shape};
 use super::{World, noise, path};
 use crate::namespace::acl::sharing::AccessChange;
 use crate::tree::sync::removals::REMOVALS_MAX;
-use crate::types::progress::{Difference, Step};
 use crate::tree::sync::{Emptied, SyncReport};
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutTreeOptions, SyncOptions};
-use crate::types::progress::{Progress, Silent};
+use crate::types::progress::{Difference, Progress, Silent, Step};
 
 /// Writes down what was told.
 #[derive(Default)]

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::metadata::inode::plain_attrs;
 use crate::local::dir::{LocalDir, Unfinished};
 use crate::local::trash::TRASH;
+use crate::metadata::inode::plain_attrs;
 use crate::types::error::ClientError;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
 use crate::types::progress::{Progress, Silent, TreeReport};

@@ -8,10 +8,7 @@ use coffer_service::grpc::probe::{ShownError, distrust};
 use coffer_service::grpc::status::{cause_of, reason_of, status};
 use tonic::{Code, Status};
 
-use crate::types::error::NOT_TRUSTED;
-use crate::types::error::NO_CONNECTION;
-use crate::types::error::SERVER;
-
+use crate::types::error::{NO_CONNECTION, NOT_TRUSTED, SERVER};
 
 /// So many attempts find that a server is not trusted before that is believed: it may be getting another certificate.
 pub(super) const DISTRUSTED_MIN: usize = 4;

@@ -16,13 +16,13 @@ use coffer_model::object::Kind;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use crate::file::download::count_fetched;
 use crate::file::reader::Content;
 use crate::file::upload::blocking;
 use crate::local::dir::{LocalDir, MODE_MASK, files_in_flight};
 use crate::metadata::inode::{Directory, Found, open_attributes};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::{Place, all_of_a_small_file};
-use crate::file::download::count_fetched;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
@@ -202,7 +202,8 @@ impl Session {
         dir: &Arc<LocalDir>,
         name: &OsStr,
     ) -> Result<Option<Done>, ClientError> {
-        let (theirs, dir, name) = (self.metadata.describe(found)?, Arc::clone(dir), name.to_owned());
+        let (theirs, dir, name) =
+            (self.metadata.describe(found)?, Arc::clone(dir), name.to_owned());
         let ours = blocking(move || dir.look(&name)).await?;
         let is_same = ours.is_some_and(|ours| {
             ours.kind == theirs.kind
@@ -252,7 +253,6 @@ impl Session {
         }
     }
 }
-
 
 impl Frame {
     fn new(directory: Arc<Directory>, shown: String, into: Arc<Filling>, folds_case: bool) -> Self {
@@ -410,4 +410,3 @@ pub(crate) async fn close(filling: Arc<Filling>) -> Result<(), ClientError> {
     })
     .await
 }
-

@@ -24,16 +24,13 @@ use tokio::task::JoinSet;
 use crate::file::input::Source;
 use crate::file::upload::{Committed, NewContent, Target, blocking, mtime_ns, remote_path};
 use crate::local::dir::files_in_flight;
-use crate::types::filter::is_spare;
 use crate::local::trash::TRASH;
 use crate::local::xattrs;
-use crate::metadata::inode::{Directory, Found, open_attributes};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, open_attributes};
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
-use crate::types::filter::below;
 use crate::types::error::ClientError;
-use crate::types::filter::Selection;
+use crate::types::filter::{Selection, below, is_spare};
 use crate::types::options::PutTreeOptions;
 use crate::types::progress::{Note, Progress, Tally, TreeReport};
 
@@ -96,7 +93,8 @@ impl Session {
         options: &PutTreeOptions,
         progress: Arc<dyn Progress>,
     ) -> Result<TreeReport, ClientError> {
-        let found = fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
+        let found =
+            fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
         if !found.is_dir() {
             return Err(ClientError::NotADirectory { what: local.display().to_string() });
         }
@@ -160,7 +158,6 @@ impl Session {
         }
     }
 }
-
 
 /// A walk over a local tree.
 struct Walk {

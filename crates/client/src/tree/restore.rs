@@ -19,9 +19,8 @@ use crate::history::past::Moment;
 use crate::metadata::inode::{Directory, Found};
 use crate::namespace::relink::AccessEffect;
 use crate::session::Session;
-use crate::types::progress::{Difference, Step};
 use crate::types::error::ClientError;
-use crate::types::progress::{FAILURES_MAX, Progress};
+use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
 
 /// Differences in flight; their queries and ops share calls.
 const IN_FLIGHT: usize = 512;
@@ -118,8 +117,13 @@ impl Session {
             SetBackMode::Preview | SetBackMode::Apply => before,
         });
         let report = SetBack { revision: before, ..SetBack::default() };
-        let mut tally =
-            Tally { root: path.clone(), progress, report, kept: HashSet::new(), is_incomplete: false };
+        let mut tally = Tally {
+            root: path.clone(),
+            progress,
+            report,
+            kept: HashSet::new(),
+            is_incomplete: false,
+        };
         let mut plan = Box::pin(compare::compare(&then, &now, &mut tally)).await?;
         plan.missing.sort_by_key(|item| item.path.names().len());
         match mode {

@@ -20,12 +20,10 @@ use crate::file::reader::{Content, FileReader};
 use crate::local::dir::files_in_flight;
 use crate::metadata::inode::Found;
 use crate::session::Session;
-use crate::types::stat::Stat;
 use crate::types::error::ClientError;
 use crate::types::options::SyncOptions;
-use crate::types::progress::{FAILURES_MAX, Progress};
-use crate::types::progress::Step;
-use crate::types::progress::Difference;
+use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
+use crate::types::stat::Stat;
 
 pub(crate) mod removals;
 mod to_local;
@@ -44,8 +42,6 @@ const ROOT: &str = ".";
 pub const EMPTIED_MAX: usize = 20;
 /// Files whose content is compared at a time.
 const COMPARED_AT_ONCE: usize = 8;
-
-
 
 /// A directory of the target that loses more than half of its names.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -162,7 +158,6 @@ fn not_shared() -> ClientError {
     ClientError::Denied { what: "it is not shared with you".to_owned() }
 }
 
-
 impl Session {
     /// Makes a remote directory like a local one.
     pub async fn sync_to_remote(
@@ -214,8 +209,6 @@ impl Session {
         Ok(true)
     }
 }
-
-
 
 type Finished = (Difference, Result<(), ClientError>);
 

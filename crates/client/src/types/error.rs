@@ -17,9 +17,9 @@ use coffer_model::text::one_line;
 use coffer_service::grpc::status::{Reason, is_retryable, reason_of};
 use tonic::{Code, Status};
 
+use crate::types::clock;
 use crate::types::filter::is_spare;
 use crate::types::proxy::explained;
-use crate::types::clock;
 
 /// The reason of a status that carries a [`BundleRejection`].
 const BUNDLE_REJECTED: &str = "BUNDLE_REJECTED";
@@ -544,7 +544,6 @@ impl From<CryptoError> for ClientError {
     }
 }
 
-
 /// The reason of a failure that stays until somebody does something.
 pub(crate) const NOT_TRUSTED: &str = "NOT_TRUSTED";
 
@@ -553,7 +552,6 @@ pub(crate) const NO_CONNECTION: &str = "NO_CONNECTION";
 
 /// The server that a failure is about.
 pub(crate) const SERVER: &str = "server";
-
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,8 @@
 //! What of a tree is left out: names that somebody excludes, and other file systems.
 
+use std::ffi::OsStr;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::ffi::OsStr;
 
 use glob::{MatchOptions, Pattern};
 
@@ -67,13 +67,10 @@ impl Selection {
     }
 }
 
-
 /// A path below the root.
 pub(crate) fn below(above: &str, name: &str) -> String {
     if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
 }
-
-
 
 const SPARE_PREFIX: &str = ".coffer-";
 
@@ -85,7 +82,6 @@ pub(crate) fn is_spare(name: &OsStr) -> bool {
         .and_then(|name| name.strip_prefix(SPARE_PREFIX)?.strip_suffix(SPARE_SUFFIX))
         .is_some_and(|middle| middle.len() == 16 && middle.bytes().all(|c| c.is_ascii_hexdigit()))
 }
-
 
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]

@@ -178,5 +178,3 @@ pub struct Difference {
     /// Whether what the target has was changed later.
     pub is_newer: bool,
 }
-
-

@@ -1,13 +1,9 @@
 //! What is known about a path, a directory entry, a version or an item in the trash.
 
-
-use coffer_model::id::InodeId;
-use coffer_model::id::PrincipalId;
-use coffer_model::name::FileName;
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
-use coffer_model::name::RemotePath;
-
 
 /// What is known about a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,8 +63,6 @@ pub struct VersionInfo {
     pub restored: Option<u64>,
 }
 
-
-
 /// The end of the time for which a path held something.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gone {
@@ -93,8 +87,6 @@ pub enum How {
     WithDirectory,
 }
 
-
-
 /// Something that was removed, or gave its name to something else.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrashItem {
@@ -113,5 +105,3 @@ pub struct TrashItem {
     /// The last revision at which it was there; names it for `restore`.
     pub revision: u64,
 }
-
-

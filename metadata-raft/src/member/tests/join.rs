@@ -1,11 +1,11 @@
 //! Lost volumes are replaced by the standing policy: who is refused, and why, and what comes of it.
 
+use coffer_join::volume::init_member;
 use coffer_model::descriptor::{Followed, Replaced, ReplacementPolicy, join_token_hash};
 use coffer_model::id::NodeId;
 use coffer_model::signing::{Domain, PublicKey, Signer};
 use coffer_proto::internal::join_service_client::JoinServiceClient;
 use coffer_service::grpc::channel::Channel;
-use coffer_join::volume::init_member;
 
 use super::*;
 use crate::member::tests::kit::{Key, TestGroup, eventually, member_client, node_id};

@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coffer_join::volume::init_member;
+use coffer_login::new_opaque_setup;
 use coffer_metadata_core::layout;
 use coffer_model::SUITE;
 use coffer_model::bundle::{Author, Header, Outcomes, Payloads, Submission};
@@ -50,8 +52,6 @@ use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
-use coffer_login::new_opaque_setup;
-use coffer_join::volume::init_member;
 
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::ROLE;

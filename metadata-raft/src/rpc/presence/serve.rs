@@ -30,8 +30,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
 
 use super::{About, FileVersion, Moment, Peer, Presence};
-use crate::context::{MemberContext, Route, authorised, reading};
 use crate::context::status::{busy, invalid, store_failed};
+use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::read_index::Reads;
 use crate::rpc::placement::look_up;
 use crate::storage::store::View;

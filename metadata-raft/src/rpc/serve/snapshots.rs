@@ -11,12 +11,12 @@ use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::denied;
-use crate::context::{MemberContext, reading};
 use crate::context::status::stopping;
-use crate::storage::types::Snapshot;
+use crate::context::{MemberContext, reading};
 use crate::storage::codec::encode_vote;
 use crate::storage::snapshot::{Header, Received, Receiving, SnapshotData, SnapshotError};
 use crate::storage::store::Store;
+use crate::storage::types::Snapshot;
 use crate::tasks::probe::Greeter;
 
 /// How long the next message of a snapshot may take to come.

@@ -14,9 +14,9 @@ use tempfile::TempDir;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::storage::types::Membership;
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id};
 use crate::storage::store::{Meta, Sync, WriteFault, all_rows};
+use crate::storage::types::Membership;
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 const SENDER: MemberId = MemberId::from_u64(7);

@@ -17,9 +17,9 @@ use coffer_metadata_core::Command;
 use coffer_model::log::SystemOp;
 
 use super::*;
-use crate::storage::types::{Entry, LogId, Proposal, StorageError, TypeConfig, Vote};
 use crate::storage::log::LogStore;
 use crate::storage::machine::{Machine, PreparedCache};
+use crate::storage::types::{Entry, LogId, Proposal, StorageError, TypeConfig, Vote};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 const ME: MemberId = MemberId::from_u64(7);

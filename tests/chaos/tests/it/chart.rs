@@ -14,8 +14,7 @@ use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
 use coffer_chaos::{coffer_binary, noise, wait_for};
-use coffer_client::StateDir;
-use coffer_client::{Authority, Endpoint, Engine, Session};
+use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 use tempfile::TempDir;
 
 use crate::moving::{Worked, Worker, path};

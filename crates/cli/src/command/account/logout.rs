@@ -1,8 +1,7 @@
 //! `coffer logout`
 
 use anyhow::{Context, Result};
-use coffer_client::Session;
-use coffer_client::StateDir;
+use coffer_client::{Session, StateDir};
 use serde_json::json;
 
 use crate::context::Console;

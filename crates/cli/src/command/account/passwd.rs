@@ -3,8 +3,7 @@
 use std::path::PathBuf;
 
 use anyhow::Result;
-use coffer_client::StateDir;
-use coffer_client::{Engine, OpenSessions};
+use coffer_client::{Engine, OpenSessions, StateDir};
 use serde_json::json;
 
 use crate::command::account::options::{show_code, user_name};

@@ -27,24 +27,6 @@ pub(super) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
         .await
 }
 
-/// Where a quota is used up, says how much it is, as far as the cluster can be asked.
-pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
-    let Err(error) = done else { return Ok(()) };
-    let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
-        return Err(error);
-    };
-    let text = match (session.usage_of(owner).await, session.status().await) {
-        (Ok(usage), Ok(status)) if owner == session.name() => {
-            figures_text("your files", &usage, status.retention_ms)
-        }
-        (Ok(usage), Ok(status)) => {
-            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
-        }
-        _ => format!("files in /{owner} count towards the quota of {owner}"),
-    };
-    Err(error.context(text))
-}
-
 /// How much is used and allowed, one line for each kind.
 fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let row = |what: &str, used: &str, allowed: &str| format!("{what:<8} {used:<32} {allowed}");
@@ -66,14 +48,4 @@ fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
         ),
     ]
     .join("\n")
-}
-
-fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
-    let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
-    format!(
-        "{files} use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
-         purged, {} later",
-        bytes_text(usage.used_bytes),
-        time_text(retention_ms)
-    )
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use coffer_authority::ADMINISTRATOR;
 use coffer_client::ClientError;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::proposal::{Proposal, ProposalError, Proposed, Review};
@@ -18,8 +19,8 @@ use serde_json::json;
 
 use crate::command::admin::words::{self, InForce};
 use crate::command::admin::{
-    ADMINISTRATOR, AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of,
-    read_proposal, report_affected, settle, show, waits, write_new,
+    AdminArgs, DirArgs, KeyArgs, Operator, canonical, connect, public_key_of, read_proposal,
+    report_affected, settle, show, waits, write_new,
 };
 use crate::ui::args::Global;
 use crate::ui::output;

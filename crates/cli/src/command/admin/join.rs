@@ -4,15 +4,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
 use clap::Subcommand;
-use coffer_client::Administration;
-use coffer_client::StateDir;
+use coffer_client::{Administration, StateDir};
 use coffer_join::token::JoinToken;
 use coffer_model::descriptor::ReplacementPolicy;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use serde_json::json;
 
-use crate::command::admin::{AdminArgs, Operator, endpoint, milliseconds, show};
+use crate::command::admin::{AdminArgs, Operator, milliseconds, show};
 use crate::provision::bootstrap;
+use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::exit::Waits;
 

@@ -6,8 +6,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Subcommand;
-use coffer_client::StateDir;
-use coffer_client::{AuditEvent, AuditEvents, ClientError, LogCheck, LogReport, Session};
+use coffer_client::{AuditEvent, AuditEvents, ClientError, LogCheck, LogReport, Session, StateDir};
 use coffer_model::audit::EventQuery;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::RemotePath;

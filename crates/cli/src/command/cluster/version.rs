@@ -1,8 +1,7 @@
 //! `coffer version`
 
 use anyhow::Result;
-use coffer_client::Engine;
-use coffer_client::StateDir;
+use coffer_client::{Engine, StateDir};
 use serde_json::json;
 
 use crate::context::Console;

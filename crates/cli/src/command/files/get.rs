@@ -9,7 +9,7 @@ use coffer_model::name::{RemotePath, UserName};
 use serde_json::json;
 use tokio::io::{AsyncWriteExt, stdout};
 
-use crate::command::told_tree;
+use crate::command::files::put::told_tree;
 use crate::context::Console;
 use crate::ui::many::each;
 use crate::ui::moment::At;

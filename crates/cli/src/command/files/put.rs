@@ -4,15 +4,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::Transfer;
-use coffer_client::{ClientError, PutOptions, PutTreeOptions, Session, WriteOptions};
+use coffer_client::{
+    ClientError, PutOptions, PutTreeOptions, Session, Transfer, TreeReport, WriteOptions,
+};
 use coffer_model::chunk::ChunkClass;
 use coffer_model::name::{FileName, RemotePath};
 use serde_json::{Value, json};
 
-use crate::command::told_tree;
 use crate::context::Console;
+use crate::ui::exit::Partial;
 use crate::ui::many::each;
+use crate::ui::output;
 use crate::ui::path::{below, into_directory, path};
 use crate::ui::progress::Progress;
 use crate::ui::selected::Selected;
@@ -211,4 +213,30 @@ pub(super) fn transfer_json(transfer: &Transfer) -> Value {
         "chunks_skipped": transfer.chunks_skipped,
         "holes": transfer.holes,
     })
+}
+
+/// Says what became of a tree. Some files that failed are an error of their own.
+fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
+    let mut value = transfer_json(&report.transfer);
+    if let Value::Object(fields) = &mut value {
+        for (key, number) in [
+            ("files", report.files),
+            ("directories", report.directories),
+            ("symlinks", report.symlinks),
+            ("bytes", report.bytes),
+            ("failed", report.failed),
+            ("passed_over", report.passed_over),
+        ] {
+            fields.insert(key.to_owned(), number.into());
+        }
+    }
+    let text = format!(
+        "{verb}: {} files, {} directories, {} symlinks, {}",
+        report.files,
+        report.directories,
+        report.symlinks,
+        output::size_text(report.bytes)
+    );
+    console.told(&value, &text);
+    if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
 }

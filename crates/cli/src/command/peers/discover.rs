@@ -6,8 +6,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::Result;
-use coffer_client::{StateDir, authority_of, is_user_of, known_clusters};
-use coffer_client::{Authority, ClientError, Endpoint, Engine, Pinned};
+use coffer_client::{
+    Authority, ClientError, Endpoint, Engine, Pinned, StateDir, authority_of, is_user_of,
+    known_clusters,
+};
 use coffer_discovery::{Announcement, Found, browse};
 use coffer_model::id::ClusterId;
 use coffer_model::name::UserName;

@@ -13,7 +13,7 @@ use rustix::system::uname;
 
 use crate::command::peers::list::Watching;
 use crate::context::Console;
-use crate::server::roles::LogArgs;
+use crate::ui::logging::LogArgs;
 use crate::ui::path::path;
 use crate::ui::{output, sizes};
 

@@ -4,22 +4,19 @@
 use std::path::Path;
 
 use anyhow::{Context, Result, bail, ensure};
-use coffer_client::Administration;
-use coffer_client::StateDir;
+use coffer_client::{Administration, StateDir};
+use coffer_join::volume::{init_member, init_node, install_descriptors};
 use coffer_model::encoding::encode;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 use serde_json::json;
 use zeroize::Zeroizing;
-use coffer_join::volume::init_node;
-use coffer_join::volume::init_member;
-use coffer_join::volume::install_descriptors;
 
-use crate::command::admin::endpoint;
 use crate::provision::bootstrap::{
     LAYOUT_FILE, OPAQUE_FILE, Role, authority_file, descriptor_file,
 };
+use crate::provision::endpoint::endpoint;
 use crate::provision::machines::folder::{SUCCESSORS_FILE, Site, port_of, volume};
 use crate::provision::machines::record::{Added, Record, Seat};
 use crate::provision::machines::{FoundArgs, Machine, certificates};

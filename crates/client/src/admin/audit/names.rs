@@ -44,4 +44,3 @@ impl Session {
         Ok(paths.into_iter().flatten().collect())
     }
 }
-

@@ -13,11 +13,10 @@ use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf, Kind, LeafHash};
 use coffer_model::op::{Change, HeadChange, Op};
 
 use super::{FILE_MODE, NewContent, Target, Uploaded};
-use crate::metadata::inode::plain_attrs;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{
-    FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, seal_attributes, seal_entry,
-    seal_version_info,
+    FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, plain_attrs, seal_attributes,
+    seal_entry, seal_version_info,
 };
 use crate::metadata::verify::Vault;
 use crate::namespace::names::check_etag;

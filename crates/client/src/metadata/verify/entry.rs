@@ -15,12 +15,12 @@ use super::proofs::Proven;
 use super::query::{walk_query, walked};
 use super::vault::Reached;
 use super::{Vault, ensure, id_bytes, wrong_answer};
+use crate::metadata::Metadata;
 use crate::metadata::connection::Connection;
 use crate::metadata::inode::{
-    Directory, FIRST_KEY, Found, Keys, Opened, Secret, child_secret, keys_of, open_name,
+    Directory, FIRST_KEY, Found, Keys, Opened, Secret, attrs_and_head, child_secret, keys_of,
+    nothing, open_name,
 };
-use crate::metadata::inode::{attrs_and_head, nothing};
-use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
 /// Far above any real count, and low enough that sums of version numbers cannot overflow.

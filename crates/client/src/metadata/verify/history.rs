@@ -15,12 +15,10 @@ use super::entry::{Context, withheld_key};
 use super::proofs::Proven;
 use super::query::Reading;
 use super::{Checked, Vault, ensure, id_bytes, inode_id, wrong_answer};
-use crate::types::stat::TrashItem;
-use crate::types::stat::{Gone, How};
-use crate::metadata::inode::{Directory, Found, Secret};
-use crate::metadata::inode::nothing;
 use crate::metadata::Metadata;
+use crate::metadata::inode::{Directory, Found, Secret, nothing};
 use crate::types::error::ClientError;
+use crate::types::stat::{Gone, How, TrashItem};
 
 /// A period for which a name held one file or directory.
 pub(crate) struct Held {
@@ -314,5 +312,3 @@ pub(crate) const PERIODS_MAX: usize = 10_000;
 
 /// Versions asked for at a time.
 pub(crate) const VERSIONS_PAGE: u32 = 500;
-
-

@@ -10,8 +10,8 @@ use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use super::id_bytes;
-use crate::metadata::inode::{Directory, Found};
 use crate::metadata::Metadata;
+use crate::metadata::inode::{Directory, Found};
 use crate::types::error::{ClientError, is_snapshot_gone};
 
 /// How often a listing restarts because its snapshot is gone.

@@ -13,9 +13,8 @@ use coffer_proto::v1::query::Query;
 use super::entry::{Context, may_be_outdated, withheld_key};
 use super::query::Reading;
 use super::{Vault, ensure, id_bytes, inode_id, wrong_answer};
-use crate::metadata::inode::{Directory, Found, Keys, Secret};
-use crate::metadata::inode::{attrs_and_head, join, nothing};
 use crate::metadata::Metadata;
+use crate::metadata::inode::{Directory, Found, Keys, Secret, attrs_and_head, join, nothing};
 use crate::types::error::ClientError;
 
 /// Where an inode is now, or was when it was removed, with its current keys.

@@ -16,8 +16,8 @@ use coffer_proto::v1::query::Query;
 use super::query::Reading;
 use super::vault::Reached;
 use super::{Principal, Vault, ensure, inode_id, wrong_answer};
-use crate::metadata::inode::{Secret, keys_of};
 use crate::metadata::Metadata;
+use crate::metadata::inode::{Secret, keys_of};
 use crate::types::error::ClientError;
 
 /// Pages of up to 256 shares.

@@ -10,14 +10,12 @@ use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{GroupLeaf, Role};
 use coffer_model::op::{Change, Op};
 
-use crate::metadata::inode::HOME_MODE;
-use crate::types::clock::now_ns;
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::inode::{FIRST_KEY, Keys, seal_attributes};
+use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, nothing, seal_attributes};
 use crate::namespace::acl::rotate::deferred;
 use crate::namespace::acl::sharing::{AccessChange, Draft, SharedItem, StoredPath};
-use crate::metadata::inode::nothing;
 use crate::session::Session;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 
 /// Somebody who is in a group.
@@ -87,8 +85,11 @@ impl Session {
             path: StoredPath::New(&path),
         };
         let (vault, mut blobs) = self.encrypt_record(draft).await?;
-        let attrs =
-            Attrs { mode: Mode::from_bits(HOME_MODE), mtime_ns: now_ns(), xattrs: Xattrs::default() };
+        let attrs = Attrs {
+            mode: Mode::from_bits(HOME_MODE),
+            mtime_ns: now_ns(),
+            xattrs: Xattrs::default(),
+        };
         let cluster = self.connection().cluster;
         let (attrs, sealed_attrs) =
             seal_attributes(&cluster, home, Keys::New(key), &attrs, Padding::Bucket);
@@ -151,8 +152,7 @@ impl Session {
         if leaves {
             // A key that the leaver generated would be known to the leaver.
             let inode = self.metadata.meet(name).await?.home;
-            match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await
-            {
+            match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await {
                 // A cluster that is not upgraded yet knows only the admin's way.
                 Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
                 left => is_done = left.map(|_| true)?,
@@ -178,10 +178,7 @@ impl Session {
     }
 
     /// Who is in a group.
-    pub async fn group_members(
-        &self,
-        name: &UserName,
-    ) -> Result<Vec<GroupMember>, ClientError> {
+    pub async fn group_members(&self, name: &UserName) -> Result<Vec<GroupMember>, ClientError> {
         let missing = || ClientError::not_found(format!("the group {name}"));
         let met = self.metadata.meet(name).await.map_err(|error| match error {
             ClientError::UnknownUser { .. } => missing(),
@@ -215,6 +212,3 @@ impl Session {
             .collect())
     }
 }
-
-
-

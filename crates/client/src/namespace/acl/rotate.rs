@@ -11,10 +11,11 @@ use coffer_model::object::Role;
 use coffer_model::op::{Change, Op, Rejection, Rule};
 
 use crate::metadata::commit::{OpOutcome, PlannedOp};
-use crate::metadata::inode::{Directory, Found, Secret, Wrapped, child_secret, seal_entry};
+use crate::metadata::inode::{
+    Directory, Found, Secret, Wrapped, child_secret, join, nothing, seal_entry,
+};
 use crate::metadata::verify::Vault;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::{join, nothing};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -47,7 +48,11 @@ impl Session {
         }
         if let Secret::Directory(directory) = &secret {
             paths.extend(
-                self.metadata.shares_below(directory.inode).await?.into_iter().map(|share| share.path),
+                self.metadata
+                    .shares_below(directory.inode)
+                    .await?
+                    .into_iter()
+                    .map(|share| share.path),
             );
             if self.administers_home(&vault) && vault.home() != self.home() {
                 let administered = self.shared_by_me().await?.into_iter().map(|(share, _)| share);
@@ -95,8 +100,9 @@ impl Session {
     pub async fn renew_shares(&self) -> Result<usize, ClientError> {
         self.metadata.forget_shares();
         let mut roots = self.metadata.shares_of(self.principal()).await?;
-        roots
-            .extend(self.metadata.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned());
+        roots.extend(
+            self.metadata.listed_roots().await?.iter().filter(|root| root.group.is_some()).cloned(),
+        );
         // What is shared with a group needs a new key once the group has one.
         roots.sort_by_key(|root| !root.vault.is_group_home());
         let mut failed = 0;

@@ -11,17 +11,16 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{EntryKey, EntryLeaf, Role, VAULT_ROOT_WRAP};
 use coffer_model::op::{Change, Op, Rejection};
-use coffer_model::time::LogTime;
 use coffer_model::signing::PublicKey;
+use coffer_model::time::LogTime;
 
 pub(crate) use self::record::{Draft, StoredPath};
 pub use self::report::{AccessGrant, SharedItem};
 use crate::metadata::commit::{OpOutcome, PlannedOp};
-use crate::metadata::inode::{Found, Secret};
+use crate::metadata::inode::{Found, Secret, nothing};
 use crate::metadata::verify::{KnownRecord, Principal, Vault};
 use crate::namespace::acl::rotate::deferred;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -405,7 +404,8 @@ impl Session {
         let (leaf, blobs) = self.encrypt_record(draft).await?;
         let change = Change { key: inode, expected: list.record().map(|record| record.hash), leaf };
         let op = Op::Share { vault: change, entry: list.first.clone() };
-        let outcome = self.metadata.changes()?.apply(PlannedOp::citing(vault.cited(), op, blobs)).await;
+        let outcome =
+            self.metadata.changes()?.apply(PlannedOp::citing(vault.cited(), op, blobs)).await;
         self.metadata.forget_shares();
         outcome
     }
@@ -423,10 +423,7 @@ impl Session {
     }
 
     /// The public key pinned for a user: the first one seen, or a successor that it has signed.
-    pub async fn fingerprint(
-        &self,
-        name: &UserName,
-    ) -> Result<PublicKey, ClientError> {
+    pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
         // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
         match self.metadata.meet(name).await {
             Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
@@ -440,7 +437,9 @@ impl Session {
     /// Pins the key that the cluster reports for a user, even if it differs from the pinned one.
     pub async fn accept_key(&self, name: &UserName) -> Result<PublicKey, ClientError> {
         if name == self.name() {
-            return Err(ClientError::Invalid { what: "your own key is not in question".to_owned() });
+            return Err(ClientError::Invalid {
+                what: "your own key is not in question".to_owned(),
+            });
         }
         self.metadata.people().forget(name);
         self.metadata.meet(name).await.map(|met| met.identity)

@@ -8,11 +8,9 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_proto::v1 as pb;
 
 use super::Place;
-use crate::metadata::inode::nothing;
-use crate::metadata::inode::Secret;
-use crate::metadata::shares::MESSAGES;
+use crate::metadata::inode::{Secret, nothing};
+use crate::metadata::shares::{MESSAGES, PUBLIC};
 use crate::metadata::verify::{ShareList, SharedRoot};
-use crate::metadata::shares::PUBLIC;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -30,9 +28,10 @@ impl Session {
                 (Secret::Directory(directory), _) => {
                     Ok((Place::Home(Arc::clone(directory)), depth))
                 }
-                (_, Some(name)) if depth == names.len() => {
-                    Ok((Place::Name(Box::new(self.metadata.shared_file(root, name, want).await?)), depth))
-                }
+                (_, Some(name)) if depth == names.len() => Ok((
+                    Place::Name(Box::new(self.metadata.shared_file(root, name, want).await?)),
+                    depth,
+                )),
                 _ => Err(ClientError::NotADirectory { what: root.path.to_string() }),
             };
         }
@@ -127,7 +126,9 @@ impl Session {
         {
             Ok((_, Some(found))) if found.is_live() => return Ok(false),
             // The user could not follow the outer share at that time.
-            Err(ClientError::Invalid { .. } | ClientError::Denied { .. }) if self.metadata.at() > 0 => {
+            Err(ClientError::Invalid { .. } | ClientError::Denied { .. })
+                if self.metadata.at() > 0 =>
+            {
                 return Ok(true);
             }
             Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {}

@@ -9,15 +9,15 @@ use coffer_model::name::{FileName, RemotePath, UserName};
 use coffer_model::object::{Kind, Role};
 
 use super::{BYTES, KEPT, NAME, number_of, require_complete};
-use crate::types::clock::now_ns;
 use crate::metadata::shares::MESSAGES;
 use crate::namespace::acl::sharing::AccessChange;
 use crate::namespace::entries::{join, parse_path, tree_size};
-use crate::types::stat::EntryInfo;
 use crate::session::Session;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions, PutTreeOptions};
 use crate::types::progress::Progress;
+use crate::types::stat::EntryInfo;
 
 /// The longest text.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -89,7 +89,6 @@ impl Session {
         outbox.deliver_directory(&staged, &name, report.and_then(require_complete)).await
     }
 }
-
 
 /// The directory of messages to one recipient.
 struct Outbox<'a> {

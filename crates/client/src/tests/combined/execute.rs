@@ -13,8 +13,8 @@ use super::history::History;
 use super::model::{Name, USERS, show};
 use super::operations::{After, ListChange, Operation, Step};
 use super::runner::is_rejection;
-use crate::testing::{FakeCluster, TestUser};
 use crate::local::state_dir::StateDir;
+use crate::testing::{FakeCluster, TestUser};
 use crate::{
     AccessChange, ClientError, GroupChange, Moment, PublishOptions, PutOptions, Session,
     SetBackMode, Silent, SyncOptions, Which, WriteOptions,

@@ -8,10 +8,9 @@ use coffer_model::id::InodeId;
 use super::compare::{attributes, is_same_content};
 use super::{Changed, Extra, Missing, changed_meanwhile};
 use crate::file::restore::restoring;
-use crate::metadata::inode::Found;
+use crate::metadata::inode::{Found, attrs_and_head};
 use crate::namespace::names::required;
 use crate::namespace::relink::{AccessEffect, Target};
-use crate::metadata::inode::attrs_and_head;
 use crate::session::Session;
 use crate::types::error::ClientError;
 

@@ -10,10 +10,9 @@ use coffer_model::object::{HeadLeaf, Kind};
 use futures_util::future::{FutureExt, join_all};
 
 use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile};
-use crate::metadata::inode::{Directory, Found, open_attributes};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
 use crate::metadata::verify::{Current, Listing};
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::{attrs_and_head, join};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -163,9 +162,10 @@ impl Comparison<'_> {
     /// Finds where the missing inodes are. One that was moved out of the directory is left alone with everything below it.
     async fn locate_missing(&mut self) -> Result<(), ClientError> {
         let (session, missing) = (self.now, std::mem::take(&mut self.unlocated));
-        let found =
-            join_all(missing.iter().map(|item| session.metadata.current(&item.was_in, &item.then).boxed()))
-                .await;
+        let found = join_all(
+            missing.iter().map(|item| session.metadata.current(&item.was_in, &item.then).boxed()),
+        )
+        .await;
         for (mut item, current) in missing.into_iter().zip(found) {
             let is_inside = |current: &Current| {
                 // A subdirectory may have taken the place of the directory itself.

@@ -17,10 +17,10 @@ use coffer_model::object::Kind;
 use crate::file::upload::blocking;
 use crate::local::trash::LocalTrash;
 use crate::session::Session;
-use crate::types::progress::{Difference, Step};
 use crate::tree::sync::{Pass, ROOT};
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
+use crate::types::progress::{Difference, Step};
 
 /// Removals, and replacements, that are held in memory. Further removals are found by another walk.
 pub(crate) const REMOVALS_MAX: usize = if cfg!(test) { 50 } else { 100_000 };

@@ -19,14 +19,16 @@ use crate::metadata::inode::{Directory, Found};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::all_of_a_small_file;
 use crate::session::Session;
-use crate::types::stat::Stat;
 use crate::tree::get::{Filling, PAGE, WAITING_MAX, close};
 use crate::tree::put::NAMES_AT_ONCE;
 use crate::tree::sync::removals::Location;
-use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict};
+use crate::tree::sync::{
+    COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict,
+};
+use crate::types::error::ClientError;
 use crate::types::filter::below;
 use crate::types::progress::{Difference, Step};
-use crate::types::error::ClientError;
+use crate::types::stat::Stat;
 
 /// A remote directory that is being walked.
 struct Frame {

@@ -14,20 +14,20 @@ use futures_util::stream::{self, StreamExt};
 
 use crate::file::upload::{blocking, mtime_ns};
 use crate::local::trash::TRASH;
-use crate::metadata::inode::{Directory, Found};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::{attrs_and_head, nothing};
 use crate::session::Session;
-use crate::types::stat::Stat;
 use crate::tree::put::{Job, Local, NAMES_AT_ONCE, open_source, read_names};
 use crate::tree::sync::removals::{Location, join};
-use crate::tree::sync::{COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict};
-use crate::types::filter::below;
-use crate::types::progress::{Difference, Step};
+use crate::tree::sync::{
+    COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict,
+};
 use crate::types::error::ClientError;
+use crate::types::filter::below;
 use crate::types::options::PutTreeOptions;
-use crate::types::progress::Note;
+use crate::types::progress::{Difference, Note, Step};
+use crate::types::stat::Stat;
 
 /// Local names that are read, and put into order, at a time.
 const NAMES_PAGE: usize = 1024;
@@ -110,7 +110,9 @@ async fn root(
         return Ok((Some(directory), false));
     };
     let found = located.live(path)?;
-    if let Verdict::Attributes(why) = verdict(local, Some(&session.metadata.describe(&found)?), None) {
+    if let Verdict::Attributes(why) =
+        verdict(local, Some(&session.metadata.describe(&found)?), None)
+    {
         let shown = path.exact();
         let update = job.update_directory(&found, local.mode, local.mtime_ns, &shown);
         pass.settle_now(difference(Step::Change(why)), update).await?;

@@ -18,10 +18,10 @@ use super::faults::{self, Kind, Planned, Present, slow_disks};
 use super::group::{Files, Group, HOSTS, MEMBERS};
 use super::oracle::{self, Rows};
 use super::{Flaw, PRESENT, Simulation};
-use crate::storage::types::LogId;
 use crate::storage::codec::{decode_entry, decode_log_id};
 use crate::storage::store::{Meta, View, all_rows};
 use crate::storage::truncation::LogPolicy;
+use crate::storage::types::LogId;
 
 /// How long a run may take in simulated time; what takes longer is stuck.
 const RUN_MAX: Duration = Duration::from_secs(100);

@@ -5,9 +5,8 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Result;
-use coffer_client::StateDir;
 use coffer_client::{
-    ClientError, Engine, GatewayTransport, Pinned, SessionFile, SessionState, Transport,
+    ClientError, Engine, GatewayTransport, Pinned, SessionFile, SessionState, StateDir, Transport,
 };
 use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::encoding::decode;

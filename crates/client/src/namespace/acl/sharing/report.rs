@@ -10,11 +10,10 @@ use coffer_model::object::{Kind, Role};
 use coffer_model::time::LogTime;
 
 use super::member;
-use crate::metadata::inode::Secret;
+use crate::metadata::inode::{Secret, nothing};
 use crate::metadata::shares::highest_roles;
 use crate::metadata::verify::{KnownRecord, Principal, SharedRoot, Vault};
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -86,7 +85,8 @@ impl Session {
             }
             vault = self.connection().lists_at(inode, vault.home()).await?;
         }
-        let owner = self.metadata.principal_by_id(vault.owner().ok_or(ClientError::Stopped)?).await?;
+        let owner =
+            self.metadata.principal_by_id(vault.owner().ok_or(ClientError::Stopped)?).await?;
         let mut grants = Vec::new();
         // A group may be excluded from a part of its home, so it is shown only where it is listed.
         if owner.group.is_none() {
@@ -194,7 +194,9 @@ impl Session {
     /// The shares that the user administers. A restricted folder in a group's home lists one of the group's admins instead of it.
     async fn administered(&self) -> Result<Vec<SharedRoot>, ClientError> {
         let mut listed = BTreeSet::from([self.principal()]);
-        for root in self.metadata.listed_roots().await?.iter().filter(|root| root.role == Role::Admin) {
+        for root in
+            self.metadata.listed_roots().await?.iter().filter(|root| root.role == Role::Admin)
+        {
             listed.extend(root.vault.owner());
             let members = root
                 .vault

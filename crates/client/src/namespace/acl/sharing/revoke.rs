@@ -11,9 +11,9 @@ use coffer_model::time::LogTime;
 
 use super::{AccessChange, AccessChanged, not_listed};
 use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::nothing;
 use crate::metadata::verify::{Principal, Vault};
 use crate::namespace::resolve::Place;
-use crate::metadata::inode::nothing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -112,7 +112,8 @@ impl Session {
                 .ok_or_else(denied)?;
             let op = Op::Revoke { vault: Change { key: vault, expected: Some(record.hash), leaf } };
             let outcome = self
-                .metadata.changes()?
+                .metadata
+                .changes()?
                 .apply(PlannedOp::citing(vec![record.hash, group.hash()], op, vec![list]))
                 .await?;
             self.metadata.forget_shares();

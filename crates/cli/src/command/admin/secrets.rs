@@ -1,4 +1,4 @@
-//! What a Helm release runs once: the secrets of a new cluster, and a try of one that is there.
+//! `coffer cluster-secrets`: creates the secrets of a new cluster.
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
@@ -6,34 +6,31 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_authority::ADMINISTRATOR;
-use coffer_client::{Authority, Endpoint, StateDir};
-use coffer_client::{AccountOptions, Administration, ClientError, Engine, PutOptions, Session};
+use coffer_client::{
+    AccountOptions, Administration, Authority, ClientError, Endpoint, Engine, PutOptions, Session,
+    StateDir,
+};
 use coffer_join::token::JoinToken;
-use coffer_model::name::{RemotePath, UserName};
 use coffer_kubernetes::{Ensured, Registration, Release, prepare};
+use coffer_login::new_opaque_setup;
+use coffer_model::name::{RemotePath, UserName};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::identity::ProcessIdentity;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use zeroize::Zeroizing;
-use coffer_login::new_opaque_setup;
 
-use crate::command::admin::{Operator, endpoint, invite};
+use crate::command::admin::smoke_test::{Account, TEST_USER, random, random_password};
+use crate::command::admin::{Operator, invite};
+use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::output;
 
 /// The key of the secrets for login.
 const LOGIN_SECRETS: &str = "opaque.setup";
-/// What the account of `coffer try` is called.
-const TEST_USER: &str = "coffer-try";
-/// A file of several chunks, the last one not full.
-const TEST_BYTES: usize = (5 << 20) + 321;
-/// A cluster that was founded a moment ago may still be getting ready.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// A cluster that is down must not hold up the upgrade that repairs it.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
-const INVITE_MS: u64 = 600_000;
 
 /// `coffer cluster-secrets`
 #[derive(Debug, clap::Args)]
@@ -175,132 +172,4 @@ fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
 /// An administrator's key is given by its folder.
 fn file_of(key: &str) -> PathBuf {
     if key == ADMINISTRATOR { Path::new(key).join("identity") } else { PathBuf::from(key) }
-}
-
-/// The account with which a cluster is tried.
-#[derive(Serialize, Deserialize)]
-struct Account {
-    user: String,
-    password: Zeroizing<String>,
-}
-
-fn random_password() -> Result<Zeroizing<String>> {
-    let mut bytes = Zeroizing::new([0; 24]);
-    getrandom::fill(&mut *bytes).context("the system gives no randomness")?;
-    Ok(Zeroizing::new(hex::encode(*bytes)))
-}
-
-/// `coffer try`
-#[derive(Debug, clap::Args)]
-pub(crate) struct TryArgs {
-    /// A file with the account to use: {"user": "…", "password": "…"}. It is made if there is no such user
-    #[arg(long, value_name = "FILE")]
-    account: PathBuf,
-    /// The folder with an administrator's key, to invite the account where registration is not open
-    #[arg(long, value_name = "DIR", env = "COFFER_ADMIN")]
-    admin: Option<PathBuf>,
-}
-
-/// Puts a sealed file into the cluster, gets it back, compares, and removes it again.
-pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
-    let text = Zeroizing::new(
-        std::fs::read(&args.account)
-            .with_context(|| format!("cannot read {}", args.account.display()))?,
-    );
-    let account: Account = serde_json::from_slice(&text)
-        .with_context(|| format!("{} is not an account", args.account.display()))?;
-    let began = Instant::now();
-    let session = loop {
-        match open(&global, &account, args.admin.as_deref()).await {
-            Ok(session) => break session,
-            Err(error) if is_not_yet(&error) && began.elapsed() < PATIENCE => {
-                output::remark(&format!("not yet: {error:#}"));
-                tokio::time::sleep(Duration::from_secs(1)).await;
-            }
-            Err(error) => return Err(error),
-        }
-    };
-    let name: RemotePath =
-        format!("/{}/try-{}", account.user, hex::encode(random::<8>()?)).parse()?;
-    let content = content()?;
-    let put = Instant::now();
-    session.put_bytes(&content, &name, &PutOptions::standard()).await?;
-    let put = put.elapsed();
-    let get = Instant::now();
-    let back = session.read_range(&name, None, 0, content.len() as u64 + 1).await?;
-    let get = get.elapsed();
-    ensure!(back == content, "what came back is not what was put");
-    session.remove(&name, false).await?;
-    match session.read_range(&name, None, 0, 1).await {
-        Err(ClientError::NotFound { .. }) => {}
-        Ok(_) => bail!("a file that was removed can still be read"),
-        Err(error) => return Err(error.into()),
-    }
-    session.close().await?;
-    let told = json!({
-        "bytes": content.len(),
-        "put_ms": put.as_millis(),
-        "get_ms": get.as_millis(),
-    });
-    if global.json {
-        output::json(&told);
-    } else {
-        output::line(&format!(
-            "a sealed file of {} bytes was put in {put:.1?}, got back in {get:.1?} as it was, and removed",
-            content.len()
-        ));
-    }
-    Ok(())
-}
-
-/// What a cluster answers that is still getting ready.
-fn is_not_yet(error: &anyhow::Error) -> bool {
-    matches!(
-        error.downcast_ref::<ClientError>(),
-        Some(ClientError::Unavailable { .. } | ClientError::Connect { .. })
-    )
-}
-
-async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Result<Session> {
-    let Some(server) = global.server.clone() else {
-        bail!("say where the cluster is: --server host:port, or $COFFER_SERVER");
-    };
-    let authority = global.ca.clone().map_or(Authority::Pinned, Authority::PemFile);
-    let endpoint = Endpoint { server, server_name: global.server_name.clone(), authority };
-    // A try leaves nothing behind on this machine.
-    let engine = Engine::connect(&endpoint, StateDir::nowhere()).await?;
-    let user: UserName = account.user.parse()?;
-    let state = match engine.login(&user, &account.password).await {
-        // Nobody can tell a wrong password from a user who is not there.
-        Err(ClientError::WrongPassword) => {
-            let invite = match admin {
-                Some(admin) => {
-                    let mut operator =
-                        Operator::with_admin(global, admin.to_owned(), StateDir::nowhere()).await?;
-                    let (invite, ordered) = invite(&mut operator, INVITE_MS).await?;
-                    ordered?;
-                    Some(hex::decode(invite)?)
-                }
-                None => None,
-            };
-            let options = AccountOptions { invite, ..AccountOptions::standard() };
-            engine.register(&user, &account.password, &options).await?;
-            engine.login(&user, &account.password).await?
-        }
-        other => other?,
-    };
-    Ok(engine.session(state)?)
-}
-
-fn random<const COUNT: usize>() -> Result<[u8; COUNT]> {
-    let mut bytes = [0; COUNT];
-    getrandom::fill(&mut bytes).context("the system gives no randomness")?;
-    Ok(bytes)
-}
-
-/// Bytes that nobody has put before.
-fn content() -> Result<Vec<u8>> {
-    let mut content = vec![0; TEST_BYTES];
-    getrandom::fill(&mut content).context("the system gives no randomness")?;
-    Ok(content)
 }

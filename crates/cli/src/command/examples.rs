@@ -109,7 +109,7 @@ mod tests {
     use clap::CommandFactory;
 
     use super::*;
-    use crate::ui::args::Cli;
+    use crate::command::Cli;
 
     /// Goal: what the help shows can be typed. Method: each example is parsed, up to a pipe.
     #[test]

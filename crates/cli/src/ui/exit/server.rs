@@ -1,0 +1,71 @@
+//! Which errors of the server roles are caused by the configuration, and which by the volume.
+
+use coffer_authority::EnrolError;
+use coffer_kubernetes::PrepareError;
+use coffer_service::config::ConfigError;
+use coffer_service::tls::TlsError;
+use coffer_service::tls::identity::IdentityError;
+
+pub(super) fn number_of(error: &anyhow::Error) -> Option<u8> {
+    if error.chain().any(is_of_the_configuration) {
+        return Some(super::CONFIGURATION);
+    }
+    error.chain().any(is_of_the_volume).then_some(super::VOLUME)
+}
+
+/// Whether another start on this volume would end as this one did.
+fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
+    use coffer_metadata_raft::{MemberError, StoreError};
+    let is_of_store = |error: &StoreError| {
+        matches!(
+            error,
+            StoreError::Open { .. }
+                | StoreError::Foreign { .. }
+                | StoreError::Shortened { .. }
+                | StoreError::Read { .. }
+                | StoreError::Damaged(_)
+        )
+    };
+    // What another error shows as itself is not a cause of it.
+    let is_of_member = |error: &MemberError| match error {
+        MemberError::Store(error) => is_of_store(error),
+        MemberError::Identity(_) | MemberError::StoreLost { .. } | MemberError::OtherLog { .. } => {
+            true
+        }
+        _ => false,
+    };
+    matches!(cause.downcast_ref(), Some(EnrolError::Refused { .. }))
+        || matches!(cause.downcast_ref(), Some(coffer_storage_node::Error::Damaged(_)))
+        || cause.downcast_ref().is_some_and(is_of_member)
+}
+
+/// Whether a configuration, or a file that it names, cannot be used.
+fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
+    use coffer_gateway::Error as Gateway;
+    use coffer_metadata_raft::{GroupError, MemberError};
+    use coffer_storage_node::Error as Storage;
+    let is_records = |error: &GroupError| {
+        matches!(
+            error,
+            GroupError::Read { .. }
+                | GroupError::Malformed { .. }
+                | GroupError::Descriptor { .. }
+                | GroupError::Layout { .. }
+        )
+    };
+    let is_of_member = |error: &MemberError| match error {
+        MemberError::Group(error) => is_records(error),
+        MemberError::Tls(_) | MemberError::Setup(_) | MemberError::Certificate { .. } => true,
+        _ => false,
+    };
+    matches!(cause.downcast_ref(), Some(PrepareError::Refused(_)))
+        || cause.downcast_ref().is_some_and(is_of_member)
+        || matches!(
+            cause.downcast_ref(),
+            Some(Storage::ReadDescriptor { .. } | Storage::Malformed(_) | Storage::Descriptor(_))
+        )
+        || matches!(
+            cause.downcast_ref(),
+            Some(Gateway::ReadDescriptor { .. } | Gateway::Malformed(_) | Gateway::Descriptor(_))
+        )
+}
