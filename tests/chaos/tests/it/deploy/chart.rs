@@ -17,7 +17,7 @@ use coffer_chaos::{coffer_binary, noise, wait_for};
 use coffer_client::{Authority, Endpoint, Engine, Session, StateDir};
 use tempfile::TempDir;
 
-use crate::moving::{Worked, Worker, path};
+use crate::faults::moving::{Worked, Worker, path};
 
 use kubernetes::Kubernetes;
 use rendered::Rendered;
