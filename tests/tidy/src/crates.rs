@@ -1,0 +1,81 @@
+//! Which crates may depend on which.
+
+use crate::{production, read};
+
+/// Each crate's directory, and the workspace crates that it may use besides `model`.
+const ALLOWED: &[(&str, &str)] = &[
+    ("crates/model", ""),
+    ("crates/crypto", ""),
+    ("crates/metadata-core", ""),
+    ("crates/discovery", ""),
+    ("crates/kubernetes", ""),
+    ("crates/service", ""),
+    ("proto", ""),
+    ("crates/login", "service"),
+    ("crates/join", "proto service"),
+    ("crates/replication", "proto service"),
+    ("crates/tickets", "proto service"),
+    ("crates/authority", "proto service join metadata-core"),
+    ("storage-node", "proto service join tickets"),
+    ("metadata-raft", "proto service join login metadata-core"),
+    ("crates/client", "proto service crypto replication"),
+    ("crates/files-api", "proto service client"),
+    ("crates/peer", "proto service client discovery tickets"),
+    ("gateway", "proto service client discovery files-api replication"),
+];
+
+/// Third-party crates that some of ours must not use.
+const FORBIDDEN: &[(&str, &str)] = &[
+    ("crates/model", "tokio tonic prost rand getrandom"),
+    ("crates/crypto", "tokio tonic"),
+    ("crates/metadata-core", "tokio tonic openraft rand getrandom"),
+    ("crates/client", "openraft rocksdb"),
+];
+
+/// The names in a crate's `[dependencies]`.
+fn dependencies(dir: &str) -> Vec<String> {
+    let manifest = read(format!("{dir}/Cargo.toml"));
+    let (_, table) = manifest.split_once("\n[dependencies]\n").unwrap();
+    let lines = table.lines().take_while(|line| !line.starts_with('['));
+    lines.filter_map(|line| Some(line.split_once(['.', ' '])?.0.to_owned())).collect()
+}
+
+#[test]
+fn crates_use_only_the_dependencies_that_they_may() {
+    for (dir, allowed) in ALLOWED {
+        for used in dependencies(dir).iter().filter_map(|name| name.strip_prefix("coffer-")) {
+            assert!(
+                used == "model" || allowed.split(' ').any(|it| it == used),
+                "{dir} must not use {used}"
+            );
+        }
+    }
+    for (dir, forbidden) in FORBIDDEN {
+        for used in dependencies(dir) {
+            assert!(forbidden.split(' ').all(|it| it != used), "{dir} must not use {used}");
+        }
+    }
+}
+
+#[test]
+fn every_library_has_a_rule() {
+    for entry in std::fs::read_dir(crate::root().join("crates")).unwrap() {
+        let dir = format!("crates/{}", entry.unwrap().file_name().display());
+        assert!(
+            dir == "crates/cli" || ALLOWED.iter().any(|(it, _)| *it == dir),
+            "add {dir} to ALLOWED"
+        );
+    }
+}
+
+/// Plaintext is nowhere in a server but in the files API.
+#[test]
+fn the_gateway_uses_the_client_only_to_host_the_files_api() {
+    for (path, code) in production(&["gateway/src"]) {
+        assert!(
+            path.ends_with("in_process.rs") || !code.contains("coffer_client"),
+            "{} uses the client",
+            path.display()
+        );
+    }
+}

@@ -1,0 +1,59 @@
+//! What source files must and must not contain.
+
+use crate::{all_sources, is_test, production, read};
+
+#[test]
+fn every_module_says_what_it_is() {
+    for path in all_sources() {
+        assert!(
+            is_test(&path) || read(&path).starts_with("//!"),
+            "{} has no header",
+            path.display()
+        );
+    }
+}
+
+#[test]
+fn the_core_has_no_io_and_no_clock() {
+    for (path, code) in
+        production(&["crates/model/src", "crates/metadata-core/src", "crates/crypto/src"])
+    {
+        for word in ["std::fs", "SystemTime", "Instant::now", "HashMap", "std::net"] {
+            assert!(!code.contains(word), "{} uses {word}", path.display());
+        }
+    }
+}
+
+/// The rest of the client sees only verified types.
+#[test]
+fn only_the_verify_module_reads_answers_of_the_directory() {
+    for (path, code) in production(&["crates/client/src"]) {
+        let inside = path.to_str().unwrap().trim_start_matches("crates/client/src/");
+        if inside.starts_with("metadata/verify") || inside.starts_with("transport") {
+            continue;
+        }
+        for wire in [
+            "answer::Answer",
+            "query::Query",
+            "pb::ReadRequest",
+            "pb::ListRequest",
+            "pb::ListVersionsRequest",
+            "pb::Entry",
+            "pb::Vault",
+            "pb::ProvenLeaf",
+        ] {
+            assert!(!code.contains(wire), "{inside} uses {wire}");
+        }
+    }
+}
+
+#[test]
+fn no_test_is_ignored() {
+    for path in all_sources() {
+        assert!(
+            !read(&path).contains(concat!("#[", "ignore")),
+            "{} ignores a test",
+            path.display()
+        );
+    }
+}
