@@ -21,7 +21,7 @@ use coffer_service::grpc::caller::refused_elsewhere;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::status::{PEER_UNREACHABLE, reason_of, relayed, status};
-use coffer_service::observe::audit::{Note, note, note_of, note_outcomes};
+use coffer_service::observe::audit::{note, note_of, note_outcomes};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
 use tonic::metadata::MetadataMap;

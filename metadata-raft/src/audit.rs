@@ -30,7 +30,7 @@ pub(crate) const FOLDER: &str = "audit";
 
 /// The lines that this member keeps.
 pub(crate) struct Events {
-    instance: String,
+    pub(crate) instance: String,
     lost: IntCounter,
     reads: Mutex<Files>,
     changes: Mutex<Files>,
@@ -93,7 +93,7 @@ impl Events {
     }
 
     /// Keeps the seals of another member.
-    fn append_seals<'a>(&self, seals: impl Iterator<Item = &'a [u8]>, now_ms: u64) {
+    pub(crate) fn append_seals<'a>(&self, seals: impl Iterator<Item = &'a [u8]>, now_ms: u64) {
         let mut files = self.files(Series::Changes);
         for seal in seals.filter(|seal| !seal.contains(&b'\n')) {
             if files.append_seal(seal, now_ms).is_err() {

@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_metadata_core::query::{self, QueryError};
-use coffer_metadata_core::{TableError, Tables};
+use coffer_metadata_core::Tables;
+use coffer_metadata_core::query;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::{ClusterId, MemberId, PrincipalId};
 use coffer_model::session::{CLOCK_SKEW_MS_MAX, PROOF_HEADER, SessionProof};

@@ -12,7 +12,6 @@ mod upkeep;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,7 +19,7 @@ use coffer_join::token::JoinToken;
 use coffer_join::{Asking, JoinError, Newcomer};
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
-use coffer_model::signing::{PublicKey, Signer};
+use coffer_model::signing::Signer;
 use coffer_proto::internal::MemberStage;
 use coffer_proto::internal::join_service_server::JoinServiceServer;
 use coffer_proto::v1::audit_service_server::AuditServiceServer;
@@ -406,11 +405,12 @@ impl Running {
         tasks.spawn("unfinished logins", login.watch_attempts(watch.audit(), tasks.token()));
         if collect != Collect::Nothing {
             let (outbox, events, context) = (watch.outbox(), Arc::clone(&events), context.clone());
-            let delivered = audit::deliver(outbox, events, context, tasks.token());
+            let delivered = crate::tasks::audit::deliver(outbox, events, context, tasks.token());
             tasks.spawn("audit events", delivered);
         }
         if collect != Collect::Nothing {
-            let sealing = audit::seal_each_minute(events, context.clone(), tasks.token());
+            let sealing =
+                crate::tasks::audit::seal_each_minute(events, context.clone(), tasks.token());
             tasks.spawn("seals", sealing);
         }
         let compared = Clock::watch(Arc::clone(&group), channels_of_clock, tasks.token());

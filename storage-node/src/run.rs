@@ -1,6 +1,6 @@
 //! Starting, serving and stopping.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use coffer_join::{Asking, JoinError, Newcomer};
 use coffer_model::descriptor::{Descriptor, DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, NodeId};
-use coffer_model::signing::{PublicKey, Signer};
+use coffer_model::signing::Signer;
 use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::AppendEventsRequest;
 use coffer_proto::internal::sibling_service_server::SiblingServiceServer;

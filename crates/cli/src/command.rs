@@ -18,8 +18,6 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
-use coffer_client::TreeReport;
-use serde_json::Value;
 
 use self::admin::smoke_test;
 use crate::command::account::fingerprint::Fingerprint;
@@ -43,7 +41,7 @@ use crate::command::files::get::{Cat, Get};
 use crate::command::files::ls::Ls;
 use crate::command::files::mkdir::Mkdir;
 use crate::command::files::mv::Mv;
-use crate::command::files::put::{Put, transfer_json};
+use crate::command::files::put::Put;
 use crate::command::files::rm::Rm;
 use crate::command::files::stat::Stat;
 use crate::command::files::sync::Sync;
@@ -62,11 +60,8 @@ use crate::command::sharing::share::Share;
 use crate::command::sharing::shared::Shared;
 use crate::command::sharing::unshare::Unshare;
 use crate::context::Console;
-use crate::provision::bootstrap::Role;
 use crate::provision::machines::{self, FoundArgs};
 use crate::ui::args::Global;
-use crate::ui::exit::Partial;
-use crate::ui::output;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepairCommand {
@@ -271,10 +266,10 @@ impl Command {
             Self::Register(args) => args.run(&console).await,
             Self::Login(args) => args.run(&console).await,
             Self::Sessions(command) => command.run(&console).await,
-            Self::Logout => crate::command::account::logout::run(&console).await,
+            Self::Logout => account::logout::run(&console).await,
             Self::Passwd(args) => args.run(&console).await,
             Self::Recover(args) => args.run(&console).await,
-            Self::Whoami => crate::command::account::whoami::run(&console).await,
+            Self::Whoami => account::whoami::run(&console).await,
             Self::Put(args) => args.run(&console).await,
             Self::Get(args) => args.run(&console).await,
             Self::Sync(args) => args.run(&console).await,
@@ -283,10 +278,8 @@ impl Command {
             Self::Tree(args) => args.run(&console).await,
             Self::Find(args) => args.run(&console).await,
             Self::Du(args) => args.run(&console).await,
-            Self::Df => crate::command::cluster::df::run(&console).await,
-            Self::Quota { group } => {
-                crate::command::account::quota::run(&console, group.as_deref()).await
-            }
+            Self::Df => cluster::df::run(&console).await,
+            Self::Quota { group } => account::quota::run(&console, group.as_deref()).await,
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,
@@ -295,7 +288,7 @@ impl Command {
             Self::Shared(args) => args.run(&console).await,
             Self::Audit(command) => command.run(&console).await,
             Self::Group(command) => command.run(&console).await,
-            Self::Discover => crate::command::peers::discover::run(&console).await,
+            Self::Discover => peers::discover::run(&console).await,
             Self::Peer(args) => args.run(&console).await,
             Self::Peers(args) => args.run(&console).await,
             Self::Publish(args) => args.run(&console).await,
@@ -317,7 +310,7 @@ impl Command {
             Self::Check(args) => args.run(&console).await,
             Self::Repair(RepairCommand::Status) => console.repair_status().await,
             Self::Scrub(ScrubCommand::Status) => console.scrub_status().await,
-            Self::Version => crate::command::cluster::version::run(&console).await,
+            Self::Version => cluster::version::run(&console).await,
             Self::Completion { shell } => {
                 manual::completion(shell);
                 Ok(())

@@ -19,10 +19,10 @@ use clap::{CommandFactory, FromArgMatches};
 use mimalloc::MiMalloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::command::Cli;
 use crate::command::examples::with_examples;
-use crate::command::{Cli, Command};
 use crate::context::BLOCKING_THREADS_MAX;
-use crate::server::host::{processor_is_good_enough, without_huge_pages};
+use crate::ui::{exit, output};
 
 // glibc's allocator gives large buffers back to the system and takes them again all the time.
 #[global_allocator]
@@ -34,7 +34,7 @@ const USAGE: u8 = 2;
 fn main() -> ExitCode {
     allow_all_files();
     if std::env::args_os().any(|argument| argument == "--json") {
-        crate::ui::output::for_programs();
+        output::for_programs();
     }
     let matches = with_examples(Cli::command())
         .try_get_matches_from(as_typed(std::env::args_os()))
@@ -42,13 +42,11 @@ fn main() -> ExitCode {
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| refuse(&error));
     if !cli.global.json {
-        coffer_client::when_waiting(crate::ui::output::remark);
+        coffer_client::when_waiting(output::remark);
     }
-    if let Err(error) = processor_is_good_enough() {
-        return crate::ui::exit::fail(&error);
-    }
-    if matches!(cli.command, Command::Metadata(_)) {
-        without_huge_pages();
+    #[cfg(feature = "server")]
+    if let Err(error) = server::host::prepare(name == "metadata") {
+        return exit::fail(&error);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -65,7 +63,7 @@ fn main() -> ExitCode {
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => crate::ui::exit::fail(&error),
+        Err(error) => exit::fail(&error),
     }
 }
 
@@ -97,9 +95,9 @@ fn refuse(error: &clap::Error) -> ! {
         output::report_as(USAGE, &text);
         std::process::exit(i32::from(USAGE));
     }
-    if error.use_stderr() && crate::ui::output::is_for_programs() {
+    if error.use_stderr() && output::is_for_programs() {
         let text = error.render().to_string();
-        crate::ui::output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
+        output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
         std::process::exit(i32::from(USAGE));
     }
     error.exit()

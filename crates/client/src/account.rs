@@ -2,7 +2,6 @@
 //! opened with what the password gives, and compared with the user's signed record.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use coffer_crypto::content::{Attrs, Mode, Xattrs};
 use coffer_crypto::error::CryptoError;

@@ -5,48 +5,19 @@ pub(crate) mod listings;
 mod shared;
 pub(crate) mod state;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io::Read;
-use std::path::Path;
 use std::sync::Arc;
 
 use coffer_model::id::{InodeId, PrincipalId};
-use coffer_model::name::{FileName, RemotePath, UserName};
-use coffer_model::object::Kind;
-use coffer_model::signing::PublicKey;
+use coffer_model::name::UserName;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 
 use self::shared::Shared;
-use crate::admin::audit::names;
-use crate::file::input::PieceStream;
-use crate::file::reader::FileReader;
-use crate::file::{append, download, edit, restore, upload};
-use crate::history::past::{self, Moment};
-use crate::history::trash;
-use crate::history::versions::{self, Which};
 use crate::local::state_dir::StateDir;
-use crate::metadata::{Metadata, known_keys};
-use crate::namespace::acl::groups::{self, GroupChange, GroupItem, GroupMember};
-use crate::namespace::acl::sharing::SharedItem;
-use crate::namespace::find::{self, FindLimits, Hit};
-use crate::namespace::names::{self, Page};
-use crate::namespace::relink::AccessEffect;
-use crate::namespace::usage::HomeUsage;
-use crate::namespace::walk::{self, TreeWalk, Visit};
-use crate::peer::messages::{self, Inbox, Message, Outgoing, Wanted};
-use crate::peer::published::{self, PublishOptions, PublishPreview, Published};
+use crate::metadata::Metadata;
 use crate::session::state::SessionState;
 use crate::transport::{ChunkRoute, Reach, Ways};
-use crate::tree::restore::{self, SetBack, SetBackMode};
-use crate::tree::sync::{self, SyncReport};
-use crate::tree::{check, get, put};
 use crate::types::error::ClientError;
-use crate::types::options::{
-    GetOptions, Guards, PutOptions, PutTreeOptions, SyncOptions, WriteOptions,
-};
-use crate::types::progress::{Progress, Report, TreeReport};
-use crate::types::stat::{Gone, TrashItem};
 
 /// A logged-in user. Clones share everything.
 #[derive(Clone)]

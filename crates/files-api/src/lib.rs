@@ -22,12 +22,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coffer_client::{
-    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, Pinned, PutOptions,
-    Session, SetBackMode, Silent, StateDir, Which,
+    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, PutOptions, Session,
+    SetBackMode, Silent, Which,
 };
-use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::hash::Hash;
-use coffer_model::id::{ClusterId, PrincipalId, WriteId};
+use coffer_model::id::{PrincipalId, WriteId};
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1::files_service_server::FilesService;

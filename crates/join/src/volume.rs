@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use coffer_model::id::{MemberId, NodeId};
-use coffer_model::signing::PublicKey;
+use coffer_model::signing::{PublicKey, Signer};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 

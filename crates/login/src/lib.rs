@@ -98,12 +98,14 @@ const UPLOAD_BYTES: usize = 192;
 pub struct CredentialId([u8; CREDENTIAL_BYTES]);
 
 impl CredentialId {
+    /// A random ID.
     pub fn generate() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; CREDENTIAL_BYTES];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
+    /// The ID as it is sent and stored.
     pub fn to_bytes(self) -> Vec<u8> {
         self.0.to_vec()
     }
@@ -164,6 +166,7 @@ pub struct Opaque {
 pub struct Attempt(ServerLogin<Suite>);
 
 impl Opaque {
+    /// Reads the setup file, which other users must not be able to read.
     pub fn read(path: &Path, cluster: &ClusterId) -> Result<Self, SetupError> {
         let failed = |source| SetupError::Read { path: path.to_owned(), source };
         let mode = std::fs::metadata(path).map_err(failed)?.permissions().mode() & 0o777;

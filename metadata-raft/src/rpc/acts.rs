@@ -10,7 +10,7 @@ use coffer_model::op::{Change, Op, Rejection};
 use coffer_service::observe::audit::{Act, Decision, Objects};
 
 use crate::audit::kind_name;
-use crate::rpc::directory::query::Question;
+use crate::rpc::directory::questions::Question;
 use crate::rpc::login::LOGIN_UNFINISHED;
 
 /// The action of handing out content, or leave to fetch it.
@@ -204,7 +204,7 @@ mod tests {
     /// Goal: whoever writes rules or looks through the log finds every action on one page, and a new RPC or op cannot be left out.
     #[test]
     fn every_action_stands_in_the_format() {
-        let page = include_str!("../../docs/formats/audit.md");
+        let page = include_str!("../../../docs/formats/audit.md");
         let table = page.split("## Actions").nth(1).unwrap().split("\n## ").next().unwrap();
         let rows = table.lines().filter(|line| line.starts_with("| "));
         let named: BTreeSet<&str> =

@@ -22,7 +22,7 @@ use crate::audit::view::{Person, Sight, Viewer};
 use crate::context::status::{invalid, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::read_index::Reads;
-use crate::rpc::directory::query::inode;
+use crate::rpc::directory::questions::inode;
 use crate::rpc::login::throttle::Guesses;
 use crate::storage::store::View;
 

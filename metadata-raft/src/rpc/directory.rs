@@ -3,7 +3,7 @@
 pub(crate) mod listing;
 pub(crate) mod positions;
 pub(crate) mod proofs;
-pub(crate) mod query;
+pub(crate) mod questions;
 
 use std::cell::OnceCell;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::rpc::acts;
 use crate::rpc::directory::listing::{Listing, Listings, Token, snapshot_gone};
 use crate::rpc::directory::positions::Positions;
 use crate::rpc::directory::proofs::{Answers, TicketOffice};
-use crate::rpc::directory::query::{Question, inode, parse_want};
+use crate::rpc::directory::questions::{Question, inode, parse_want};
 use crate::storage::machine::PreparedCache;
 use crate::storage::store::View;
 

@@ -1,22 +1,15 @@
 //! The types openraft is made concrete with: what an entry carries and what its proposer gets back.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
 
 use borsh::BorshSerialize;
 use bytes::Bytes;
 use coffer_metadata_core::{Command, Reply};
 use coffer_model::encoding::{Malformed, decode};
-use coffer_model::id::MemberId;
 use serde::de::Error as _;
 use serde::ser::Error as _;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
-use tokio::sync::watch;
-use tokio::time::Instant;
 
-use crate::cluster::member_channels::MemberChannels;
-use crate::cluster::silence::Silence;
 use crate::storage::snapshot::SnapshotData;
 
 openraft::declare_raft_types!(

@@ -1,7 +1,5 @@
 //! Finds out when a member with a new store may vote; [`crate::raft::voting`] has the rules.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
@@ -9,16 +7,13 @@ use coffer_proto::internal::{self as pb, MemberStage};
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::status::status;
 use futures_util::future::join_all;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::context::MemberContext;
-use crate::storage::store::{Store, StoreError};
-use crate::storage::types::Vote;
+use crate::storage::store::Store;
 use crate::tasks::probe::Greeter;
-use crate::threads::blocking;
 
 /// How often it is looked whether the member may vote.
 const LOOK_EVERY: Duration = Duration::from_millis(100);

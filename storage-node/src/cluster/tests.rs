@@ -76,7 +76,7 @@ fn a_stored_descriptor_that_rotted_is_learnt_again() {
     let following = following();
     let signed: Vec<Bytes> = following.iter().map(|(_, signed)| signed.clone()).collect();
     open(dir.path()).learn_descriptors(&signed).unwrap();
-    let path = dir.path().join("descriptors").join(file_name(2));
+    let path = dir.path().join("descriptors").join(descriptor_name(2));
     let mut bytes = std::fs::read(&path).unwrap();
     bytes[40] ^= 1;
     std::fs::write(path, bytes).unwrap();

@@ -6,7 +6,9 @@ use std::path::Path;
 use crate::production;
 
 /// A crate's sources, its layers, and the type that several layers add methods to, with its usual variable name.
-const LAYERS: &[(&str, &str, Option<(&str, &str)>)] = &[
+type Layered = (&'static str, &'static str, Option<(&'static str, &'static str)>);
+
+const LAYERS: &[Layered] = &[
     (
         "crates/client/src",
         "types util local transport metadata chunk session namespace history file tree peer admin account lib",

@@ -23,7 +23,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use coffer_authority::ADMINISTRATOR;
 use coffer_client::admin::Affected;
-use coffer_client::{Administration, AuditEvents, Authority, ClientError, Endpoint, StateDir};
+use coffer_client::{Administration, AuditEvents, ClientError, StateDir};
 use coffer_join::volume::{init_member, init_node};
 use coffer_model::audit::EventQuery;
 use coffer_model::descriptor::Descriptor;
@@ -48,8 +48,6 @@ pub(crate) use administrators::{AdminCommand, admin};
 pub(crate) use members::{MemberCommand, member};
 pub(crate) use nodes::{LayoutCommand, NodeCommand, layout, node};
 pub(crate) use orders::{OrderCommand, invite, milliseconds, order};
-
-/// The role in the identity file of an administrator's key.
 
 /// Which cluster.
 #[derive(Debug, Args)]

@@ -2,8 +2,9 @@
 
 use std::path::Path;
 
+use anyhow::Context;
 use anyhow::Result;
-use coffer_model::text;
+use clap::CommandFactory;
 
 use crate::command::Cli;
 use crate::command::examples::with_examples;

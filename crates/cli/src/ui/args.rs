@@ -2,9 +2,8 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Parser};
+use clap::Args;
 
-use crate::command::Command;
 use crate::ui::sizes;
 
 /// Options of every command.

@@ -7,9 +7,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use coffer_authority::EnrolError;
 use coffer_client::ClientError;
-use coffer_kubernetes::PrepareError;
 use coffer_model::proposal::ProposalError;
 use coffer_service::config::ConfigError;
 use coffer_service::tls::TlsError;

@@ -8,7 +8,7 @@ use crate::ui::output;
 
 /// Does `work` to one after the other. One that is refused does not keep the others from it; it is named, and the command ends
 /// with the code for that. Of a single one the error is the command's.
-pub(super) async fn each<T>(
+pub(crate) async fn each<T>(
     items: &[T],
     mut work: impl AsyncFnMut(&T) -> Result<()>,
 ) -> Result<()> {

@@ -7,24 +7,24 @@ use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 
 /// `--at`
 #[derive(Debug, clap::Args)]
-pub(super) struct At {
+pub(crate) struct At {
     /// As it was then: `yesterday`, `3h` (ago), `2026-12-01 14:00`, or a revision, `@12345`
     #[arg(long = "at", value_name = "TIME")]
     at: Option<String>,
 }
 
 impl At {
-    pub(super) fn is_given(&self) -> bool {
+    pub(crate) fn is_given(&self) -> bool {
         self.at.is_some()
     }
 
     /// The moment, if one is named.
-    pub(super) fn moment(&self) -> Result<Option<Moment>, ClientError> {
+    pub(crate) fn moment(&self) -> Result<Option<Moment>, ClientError> {
         self.at.as_deref().map(|text| parse(text, &Zoned::now())).transpose()
     }
 
     /// The session as it would have been then.
-    pub(super) async fn session(&self, session: &Session) -> Result<Session, ClientError> {
+    pub(crate) async fn session(&self, session: &Session) -> Result<Session, ClientError> {
         match self.moment()? {
             Some(moment) => session.as_of(moment).await,
             None => Ok(session.clone()),
@@ -33,7 +33,7 @@ impl At {
 }
 
 /// Reads a moment; a time without a zone is one of this machine's clock.
-pub(super) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
+pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
     let typed = text.trim();
     let unreadable = || ClientError::Invalid {
         what: format!(
@@ -55,7 +55,7 @@ pub(super) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
 }
 
 /// Reads the time from which, or until which, something is wanted, in ms since the Unix epoch.
-pub(super) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
+pub(crate) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
     match parse(text, now)? {
         // The second that is typed begins there.
         Moment::Time(time) => Ok(time.unix_ms() / 1000 * 1000),
@@ -66,7 +66,7 @@ pub(super) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
 }
 
 /// Reads a time that is still to come; a day stands for all of it, a span counts from now.
-pub(super) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
+pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     let typed = text.trim().to_lowercase();
     let unreadable = || ClientError::Invalid {
         what: format!(

@@ -5,12 +5,9 @@
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write as _};
 use std::io::{self, BufRead as _, Read as _, Write as _};
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use anyhow::{Context, Result};
-use clap::CommandFactory;
 use coffer_client::{ClientError, EntryInfo, How, Note, Stat, Traffic, VersionInfo, Ways};
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
@@ -19,8 +16,6 @@ use coffer_model::text;
 use coffer_model::time::utc_text;
 use serde_json::{Value, json};
 
-use crate::command::Cli;
-use crate::command::examples::with_examples;
 use crate::ui::exit;
 
 /// The longest answer to a question that is read.
@@ -165,7 +160,7 @@ fn json_text(value: &Value) -> String {
 }
 
 /// Prints a line. Whoever read may have had enough, as with `| head`; what is being done goes on.
-fn print(text: impl Display) {
+pub(crate) fn print(text: impl Display) {
     match writeln!(io::stdout(), "{text}") {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             // A result that nobody gets must not look like success.

@@ -4,7 +4,7 @@ use coffer_client::{ClientError, Session};
 use coffer_model::name::{FileName, NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
 
-pub(super) fn path(text: &str) -> Result<RemotePath, ClientError> {
+pub(crate) fn path(text: &str) -> Result<RemotePath, ClientError> {
     text.parse().map_err(|why: NameError| match why {
         NameError::NotAbsolute => {
             let what = format!(
@@ -18,7 +18,7 @@ pub(super) fn path(text: &str) -> Result<RemotePath, ClientError> {
 }
 
 /// Says that a directory takes -r, where that is why something was refused.
-pub(super) fn wants_recursive(error: ClientError) -> anyhow::Error {
+pub(crate) fn wants_recursive(error: ClientError) -> anyhow::Error {
     match error {
         ClientError::IsADirectory { .. } => {
             anyhow::Error::from(error).context("a directory takes `-r`")
@@ -27,19 +27,19 @@ pub(super) fn wants_recursive(error: ClientError) -> anyhow::Error {
     }
 }
 
-pub(super) fn user(text: &str) -> Result<UserName, ClientError> {
+pub(crate) fn user(text: &str) -> Result<UserName, ClientError> {
     let name = text.trim();
     name.parse().map_err(|why: NameError| ClientError::InvalidName { name: name.to_owned(), why })
 }
 
 /// The target of several things, as it is typed: a directory, whether it is called one or not.
-pub(super) fn into_directory(target: &str, sources: usize) -> String {
+pub(crate) fn into_directory(target: &str, sources: usize) -> String {
     let slash = if sources > 1 && !target.ends_with('/') { "/" } else { "" };
     format!("{target}{slash}")
 }
 
 /// Where something remote goes: into a directory under its own name, or to exactly that path.
-pub(super) async fn beside_or_into(
+pub(crate) async fn beside_or_into(
     session: &Session,
     from: &RemotePath,
     target: &str,
@@ -59,7 +59,7 @@ pub(super) async fn beside_or_into(
 }
 
 /// A name in a remote directory.
-pub(super) fn below(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
+pub(crate) fn below(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
     let path = directory.join(name);
     path.map_err(|why| ClientError::InvalidName { name: directory.to_string(), why })
 }

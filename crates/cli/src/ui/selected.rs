@@ -4,7 +4,7 @@ use coffer_client::{ClientError, Selection};
 
 /// The options that leave something out.
 #[derive(Debug, clap::Args)]
-pub(super) struct Selected {
+pub(crate) struct Selected {
     /// Leave out names that match a pattern of `*`, `?` and `[…]`, with everything below them. One with a slash is of a path
     /// below the source: /build, docs/**/*.tmp
     #[arg(long, value_name = "PATTERN")]
@@ -15,7 +15,7 @@ pub(super) struct Selected {
 }
 
 impl Selected {
-    pub(super) fn selection(&self) -> Result<Selection, ClientError> {
+    pub(crate) fn selection(&self) -> Result<Selection, ClientError> {
         Selection::without(&self.exclude, self.one_file_system)
     }
 }

@@ -225,7 +225,7 @@ impl Session {
                 directory => directory?,
             };
             let mut listing = Listing::of(directory, attrs_and_head(), false, COPY_PAGE);
-            while let Some(page) = listing.next_page_of_any(&still).await? {
+            while let Some(page) = listing.next_page_of_any(&still.metadata).await? {
                 for found in page {
                     let name = found.name.clone();
                     let join = |path: &RemotePath| {
@@ -443,7 +443,9 @@ impl Session {
         };
         let mut pages = Vec::new();
         for (from, to) in ranges(&touched) {
-            pages.extend(self.metadata.pages(content, from, to).await?.pages);
+            pages.extend(
+                self.metadata.pages((content.inode, content.head.version), from, to).await?.pages,
+            );
         }
         Ok(Manifest::of_version(head.root, head.slots, &pages))
     }

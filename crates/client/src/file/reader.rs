@@ -213,7 +213,7 @@ impl Session {
         // Ranges begin at a page, so that a ticket never names more chunks than it may.
         let from = from - from % SMALL_FILE_SLOTS;
         let to = (from + SLOTS_PER_QUERY).min(content.head.slots);
-        let answer = self.metadata.pages(content, from, to).await?;
+        let answer = self.metadata.pages((content.inode, content.head.version), from, to).await?;
         Range::read(&content.head, from, to, &answer.pages, answer.ticket)
     }
 
@@ -438,7 +438,10 @@ impl Session {
             return Ok(ticket.clone());
         }
         let asked = Instant::now();
-        let answer = self.metadata.pages(content, range.from, range.to).await?;
+        let answer = self
+            .metadata
+            .pages((content.inode, content.head.version), range.from, range.to)
+            .await?;
         *held = (answer.ticket.clone(), asked);
         Ok(answer.ticket)
     }

@@ -17,7 +17,6 @@ use crate::metadata::verify::Checked;
 use crate::namespace::names::{self, check_etag, required};
 use crate::namespace::relink::{AccessEffect, Target};
 use crate::session::Session;
-use crate::tree::restore;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::Silent;

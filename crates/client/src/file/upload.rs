@@ -14,7 +14,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use coffer_crypto::content::{Attrs, INLINE_BYTES_MAX, Mode, Xattrs};
+use coffer_crypto::content::{INLINE_BYTES_MAX, Xattrs};
 use coffer_crypto::keys::{ChildSecret, DirectorySecret};
 use coffer_crypto::random::{random_bytes, write_id};
 use coffer_model::chunk::ChunkClass;
@@ -152,11 +152,11 @@ impl Session {
             let options = PutOptions { write_id: Some(write), ..options.clone() };
             async move { self.put_source(Kind::File, source, remote, &options, resumed, progress).await }
         };
-        let mut done = upload.write.put(upload.resumed, source.clone()).await;
+        let mut done = put(upload.write, upload.resumed, source.clone()).await;
         if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
             // What was staged is not a part of this content, whatever its length and time say.
             upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
-            done = upload.write.put(false, source).await;
+            done = put(upload.write, false, source).await;
         }
         if matches!(done, Ok(_) | Err(ClientError::IsADirectory { .. })) {
             blocking(move || upload.finish()).await?;

@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::{decode, encode};
-use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
-use coffer_model::time::LogTime;
 
 use crate::namespace::names::Page;
 use crate::types::error::ClientError;
-use crate::types::stat::How;
 
 use crate::session::Session;
-use crate::types::stat::{Stat, TrashItem};
+use crate::types::stat::TrashItem;
 
 /// Rows asked for at a time.
 const PAGE: u32 = 256;

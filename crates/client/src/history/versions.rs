@@ -6,14 +6,14 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::{decode, encode};
-use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::id::InodeId;
 use coffer_model::name::{FileName, RemotePath};
-use coffer_model::object::{EntryLeaf, EntryState, Kind, LeafHash};
+use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 
 use crate::metadata::inode::{Directory, Found, Located, open_version_info};
-use crate::metadata::verify::history::{PERIODS_MAX, VERSIONS_PAGE};
-use crate::metadata::verify::{Held, Vault};
+use crate::metadata::verify::Held;
+use crate::metadata::verify::{PERIODS_MAX, VERSIONS_PAGE};
 use crate::namespace::names::Page;
 use crate::namespace::resolve::Place;
 use crate::session::Session;

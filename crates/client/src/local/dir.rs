@@ -26,6 +26,8 @@ use rustix::process::{Resource, geteuid, getrlimit};
 
 use crate::local::trash::TRASH;
 use crate::types::error::ClientError;
+use crate::types::filter::SPARE_PREFIX;
+use crate::types::filter::SPARE_SUFFIX;
 use crate::types::filter::is_spare;
 use crate::types::stat::Stat;
 

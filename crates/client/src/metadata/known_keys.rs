@@ -61,7 +61,7 @@ impl People {
         Ok(Self { path, known: Mutex::new(known) })
     }
 
-    fn identity(&self, name: &UserName) -> Option<PublicKey> {
+    pub(crate) fn identity(&self, name: &UserName) -> Option<PublicKey> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.get(name).map(|(_, identity)| *identity)
     }
@@ -77,7 +77,7 @@ impl People {
     }
 
     /// Forgets whom a name stood for.
-    fn forget(&self, name: &UserName) {
+    pub(crate) fn forget(&self, name: &UserName) {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
     }
 

@@ -96,7 +96,7 @@ pub(crate) async fn entries_in(
     let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE);
     let mut entries = Vec::new();
     while entries.len() < limit
-        && let Some(page) = listing.next_page_of_any(session).await?
+        && let Some(page) = listing.next_page_of_any(&session.metadata).await?
     {
         for found in page.iter().take(limit - entries.len()) {
             entries.push(Entry::of(session, join(path, &found.name)?, found)?);

@@ -169,7 +169,7 @@ impl Level {
                 Names::Nothing => return Ok(None),
                 Names::Pages(listing) => {
                     self.mark.page = listing.position();
-                    let Some(page) = listing.next_page_of_any(session).await? else {
+                    let Some(page) = listing.next_page_of_any(&session.metadata).await? else {
                         return Ok(None);
                     };
                     for found in page {

@@ -3,11 +3,10 @@
 //! Whoever lists a directory a second time is told which leaves each name has, by their hashes. What was
 //! checked and opened for the first listing is the same as long as its leaves are.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use coffer_model::id::{InodeId, NameTag};
+use coffer_model::id::NameTag;
 use coffer_proto::{PAGE_SIZE_MAX, QUERIES_PER_READ};
 
 use crate::metadata::inode::{Directory, Found, attrs_and_head};
@@ -72,7 +71,7 @@ impl Session {
         listing.looks_ahead = true;
         let mut attempt = 1;
         loop {
-            match listing.next_page(self).await {
+            match listing.next_page(&self.metadata).await {
                 Ok(Some(page)) => {
                     for found in page {
                         names.insert(found.key.tag, self.listed(&found)?);
@@ -110,7 +109,7 @@ impl Session {
             Listing::of(Arc::clone(&directory), attrs_and_head(), deleted, PAGE_SIZE_MAX);
         (listing.looks_ahead, listing.digests) = (true, true);
         loop {
-            let (digests, revision) = match listing.next_digests(self).await {
+            let (digests, revision) = match listing.next_digests(&self.metadata).await {
                 Ok(Some(page)) => page,
                 Ok(None) => break,
                 Err(ListStop::SnapshotGone) => return Ok(None),

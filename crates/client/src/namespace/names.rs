@@ -13,11 +13,10 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, Kind, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_proto::v1 as pb;
 
-use crate::admin::audit::names;
 use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{
-    Directory, FIRST_KEY, Found, Keys, Located, Secret, Wrapped, attrs_and_head, nothing,
-    open_attributes, open_version_info, plain_attrs, seal_attributes, seal_entry,
+    Directory, FIRST_KEY, Found, Keys, Located, Wrapped, attrs_and_head, nothing, open_attributes,
+    plain_attrs, seal_attributes, seal_entry,
 };
 use crate::metadata::verify::{Current, ListStop, Listing, Position};
 use crate::namespace::relink::{AccessEffect, Target};
@@ -126,7 +125,7 @@ impl Session {
                 .ok_or(ClientError::WrongPageToken)?;
             listing.resume(token.position, None);
         }
-        let found = match listing.next_page(self).await {
+        let found = match listing.next_page(&self.metadata).await {
             Ok(page) => page.unwrap_or_default(),
             Err(ListStop::SnapshotGone) => return Err(ClientError::ListingGone),
             Err(ListStop::Failed(error)) => return Err(error),

@@ -11,6 +11,7 @@ use coffer_model::id::NameTag;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_proto::v1 as pb;
 
+use crate::metadata::inode::attrs_and_head;
 use crate::metadata::inode::{Directory, Found, Located, Secret, nothing};
 use crate::metadata::verify::Vault;
 use crate::session::Session;

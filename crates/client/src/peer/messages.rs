@@ -339,7 +339,7 @@ async fn messages_in(
     let Secret::Directory(directory) = &root.secret else { return Ok(Vec::new()) };
     let mut listing = Listing::of(directory.clone(), attrs_and_head(), false, PAGE);
     let (mut chosen, mut names) = (BTreeMap::new(), 0);
-    while let Some(page) = listing.next_page_of_any(session).await? {
+    while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
         names += page.len();
         if names > NAMES_MAX {
             let what = format!("more than {NAMES_MAX} messages of one sender");

@@ -12,11 +12,9 @@ use coffer_crypto::content::Attrs;
 use coffer_model::id::InodeId;
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{Kind, Role};
-use coffer_model::op::Op;
 
 pub use self::search::Published;
 use self::update::{Pair, update};
-use crate::metadata::commit::PlannedOp;
 use crate::metadata::shares::PUBLIC;
 use crate::namespace::acl::sharing::AccessGrant;
 use crate::namespace::entries::{Entry, join, parse_path, tree_size};

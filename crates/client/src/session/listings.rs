@@ -15,12 +15,12 @@ const REMEMBERED_NAMES_MAX: usize = 32 << 10;
 #[derive(Clone)]
 pub(crate) struct Listed {
     /// The hashes of its leaves, as a server tells them.
-    leaves: Bytes,
+    pub(crate) leaves: Bytes,
     /// The file's own number of its version; 0 of a directory.
-    version: u64,
-    info: EntryInfo,
+    pub(crate) version: u64,
+    pub(crate) info: EntryInfo,
     /// Whether it is shown only to who asks for it.
-    hidden: bool,
+    pub(crate) hidden: bool,
 }
 
 /// One directory as it was listed.
@@ -31,11 +31,11 @@ pub(crate) type Names = HashMap<NameTag, Listed>;
 pub(crate) struct Remembered(Mutex<Kept>);
 
 impl Remembered {
-    fn get(&self, key: &Key) -> Option<Arc<Names>> {
+    pub(crate) fn get(&self, key: &Key) -> Option<Arc<Names>> {
         self.lock().listings.get(key).cloned()
     }
 
-    fn keep(&self, key: Key, names: Arc<Names>) {
+    pub(crate) fn keep(&self, key: Key, names: Arc<Names>) {
         let mut kept = self.lock();
         kept.forget(&key);
         if names.len() > REMEMBERED_NAMES_MAX {

@@ -17,7 +17,7 @@ use coffer_proto::v1::answer::Answer;
 use coffer_service::grpc::status::status;
 use tonic::Code;
 
-use super::{MIB, World, noise, path, read};
+use super::{MIB, World, noise, path, put, read};
 use crate::local::state_dir::StateDir;
 use crate::metadata::inode::attrs_and_head;
 use crate::metadata::verify::{Proven, object_query};
@@ -143,7 +143,7 @@ async fn shown(session: &Session) -> Vec<(Object, Shown)> {
         vec![Object::Vault(home), Object::Session(session.connection().credentials.certificate())];
     for name in ["one", "two"] {
         let at = path(&format!("/{}/{name}", session.name()));
-        session.put(&at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
+        put(session, &at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();
         let found = session.locate(&at, attrs_and_head()).await.unwrap().found.unwrap();
         let inode = found.entry.inode;
         objects.extend([Object::Entry(found.key), Object::Attrs(inode), Object::Head(inode)]);
@@ -246,7 +246,7 @@ async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
     // Another user of the same cluster signs a perfectly good entry, in a home of their own.
     let eve = world.cluster.register("eve").await;
     let theirs = world.cluster.login(&eve, &StateDir::at(world.dir.path().join("eve"))).await;
-    theirs.put("/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
+    put(&theirs, "/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
     let mut kept = None;
     let (send, receive) = std::sync::mpsc::channel();
     *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
@@ -267,7 +267,7 @@ async fn a_session_that_the_user_did_not_open_is_refused() {
     let (world, _, _) = two_files().await;
     // The certificate of the session that wrote the file is answered with another session's.
     let other = world.again("other").await;
-    other.put("/ada/three", b"x", &PutOptions::standard()).await.unwrap();
+    put(&other, "/ada/three", b"x", &PutOptions::standard()).await.unwrap();
     let reader = world.again("reader").await;
     let mut first = None;
     *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
@@ -565,7 +565,7 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     let loaded = file.load().unwrap();
     assert_eq!(loaded.name(), state.name());
     let session = Session::resume_over(world.cluster.clone(), loaded, &state_dir).unwrap();
-    session.put("/ada/file", b"x", &PutOptions::standard()).await.unwrap();
+    put(&session, "/ada/file", b"x", &PutOptions::standard()).await.unwrap();
 
     // Others may read it, or enter; or it is a link.
     let mode = |mode| std::fs::Permissions::from_mode(mode);

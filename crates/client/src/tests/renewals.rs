@@ -51,7 +51,7 @@ async fn new_keys_keep_what_was_shared() {
         write(ada, "/ada/d/both", b"by ada").await.unwrap();
         assert!(read(&new, "/ada/d/both").await.unwrap() == b"by ada");
         assert_eq!(new.renew_shares().await.unwrap(), 0);
-        let epoch = new.own_home().generation;
+        let epoch = new.metadata.own_home().generation;
         assert_eq!(epoch, turn, "the home has a new root key");
         let vault = ada.directory(&path("/ada/d")).await.unwrap().vault.clone();
         assert!(vault.shared().unwrap().leaf.epoch >= turn, "and so has what is shared with him");

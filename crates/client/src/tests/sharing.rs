@@ -99,7 +99,7 @@ async fn two_people_work_on_one_folder() {
     ada.rename(&path("/ada/work/plans"), &path("/ada/ideas")).await.unwrap();
     assert!(read(&bob, "/ada/work/plans/a").await.unwrap() == long[1..]);
     people.give(ada, "/ada/ideas", "bob", Role::Writer).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/ideas/a").await.unwrap() == long[1..]);
 }
 
@@ -145,7 +145,7 @@ async fn who_was_removed_opens_nothing_new() {
     let f = path("/ada/d/sub/f");
     let known = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
     assert!(is_denied(&write(&bob, "/ada/d/sub/f", b"mine").await));
 
@@ -171,7 +171,7 @@ async fn who_was_removed_opens_nothing_new() {
     assert_eq!(carol.versions(&f).await.unwrap().len(), 2);
     assert!(carol.read_range(&f, Some(1), 0, 9).await.unwrap() == b"old");
     people.give(ada, "/ada/d", "bob", Role::Reader).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/d/sub/f").await.unwrap() == b"new");
 }
 
@@ -272,7 +272,7 @@ async fn a_move_between_shares_changes_who_reads() {
     write(ada, "/ada/d/f", b"by ada").await.unwrap();
     assert_eq!(ada.versions(&path("/ada/d/f")).await.unwrap().len(), 4);
     people.give(ada, "/ada/d", "carol", Role::Reader).await;
-    carol.forget_shares();
+    carol.metadata.forget_shares();
     assert!(read(&carol, "/ada/d/f").await.unwrap() == b"by ada");
 }
 
@@ -343,7 +343,7 @@ async fn a_shared_directory_lies_in_another() {
     write(&outer, "/ada/w/in/f", b"3").await.unwrap();
     people.give(ada, "/ada/w", "lou", Role::Writer).await;
     people.take(ada, "/ada/w", "olga").await;
-    outer.forget_shares();
+    outer.metadata.forget_shares();
     assert!(is_denied(&read(&outer, "/ada/w/in/f").await));
     assert!(read(&late, "/ada/w/in/f").await.unwrap() == b"3");
     write(&inner, "/ada/w/in/f", b"4").await.unwrap();
@@ -469,7 +469,7 @@ async fn a_lost_share_takes_no_other_change_along() {
     let mut pending = Vec::new();
     for (directory, name) in [(&own, "a"), (&own, "b"), (&shared, "c"), (&own, "d")] {
         let (_, op) = bob.new_directory(directory, &name.parse().unwrap(), None, 0o755, 0);
-        pending.push(bob.changes().unwrap().hand_in(op).await.unwrap());
+        pending.push(bob.metadata.changes().unwrap().hand_in(op).await.unwrap());
     }
     let mut applied = Vec::new();
     for pending in pending {
@@ -494,7 +494,7 @@ async fn a_restricted_directory_hides_no_share_in_it() {
     people.give(ada, "/ada/h", "bob", Role::Writer).await;
     ada.change_access(&path("/ada/h/i"), &AccessChange::Restrict(true)).await.unwrap();
     people.give(ada, "/ada/h/i/f", "bob", Role::Writer).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/h/i/f").await.unwrap() == b"/ada/h/i/f");
     write(&bob, "/ada/h/i/f", b"by bob").await.unwrap();
     assert!(read(ada, "/ada/h/i/f").await.unwrap() == b"by bob");

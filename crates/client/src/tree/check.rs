@@ -104,7 +104,7 @@ impl Check {
     }
 
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
-        let page = match frame.listing.next_page_of_any(&self.session).await {
+        let page = match frame.listing.next_page_of_any(&self.session.metadata).await {
             Ok(Some(page)) => page,
             Ok(None) => {
                 frame.ended = true;

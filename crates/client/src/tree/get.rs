@@ -294,7 +294,7 @@ impl Walk {
 
     /// Begins to fetch what the next page of a directory names.
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
-        let Some(page) = frame.listing.next_page_of_any(&self.session).await? else {
+        let Some(page) = frame.listing.next_page_of_any(&self.session.metadata).await? else {
             frame.ended = true;
             return Ok(());
         };

@@ -111,7 +111,7 @@ impl Session {
         progress: Arc<dyn Progress>,
     ) -> Result<SetBack, ClientError> {
         let then = self.as_of(moment).await?;
-        let before = self.as_of(Moment::Revision(u64::MAX)).await?.at();
+        let before = self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         let now = self.at_revision(match mode {
             SetBackMode::ApplyPreviewed(revision) => revision.min(before),
             SetBackMode::Preview | SetBackMode::Apply => before,

@@ -39,7 +39,7 @@ const TIME_UNITS_NS: [i64; 5] = [2_000_000_000, 1_000_000_000, 10_000_000, 1000,
 /// How the root of both trees is shown.
 const ROOT: &str = ".";
 /// Of how many directories it is told that they lose most of their names.
-pub const EMPTIED_MAX: usize = 20;
+pub(crate) const EMPTIED_MAX: usize = 20;
 /// Files whose content is compared at a time.
 const COMPARED_AT_ONCE: usize = 8;
 

@@ -72,9 +72,9 @@ pub(crate) fn below(above: &str, name: &str) -> String {
     if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
 }
 
-const SPARE_PREFIX: &str = ".coffer-";
+pub(crate) const SPARE_PREFIX: &str = ".coffer-";
 
-const SPARE_SUFFIX: &str = ".part";
+pub(crate) const SPARE_SUFFIX: &str = ".part";
 
 /// Whether a name is one of those that unfinished files have here.
 pub(crate) fn is_spare(name: &OsStr) -> bool {

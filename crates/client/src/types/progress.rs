@@ -103,7 +103,7 @@ pub struct TreeReport {
 }
 
 /// How many failures a report lists.
-pub const FAILURES_MAX: usize = 1000;
+pub(crate) const FAILURES_MAX: usize = 1000;
 
 impl TreeReport {
     pub(crate) fn fail(&mut self, path: String, error: ClientError) {

@@ -1,5 +1,7 @@
 //! The version of the state machine: when it is raised, and what a program does that does not have it.
 
+use std::path::Path;
+
 use coffer_metadata_core::state::{CORE_VERSION_FIRST, CORE_VERSION_MAX, meta};
 
 use coffer_model::SUITE;

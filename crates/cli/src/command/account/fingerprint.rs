@@ -19,7 +19,7 @@ pub(crate) struct Fingerprint {
 }
 
 impl Fingerprint {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &coffer_client::Session| {
             let who = self.user.as_deref().map(user).transpose()?;
             let who = who.unwrap_or_else(|| session.name().clone());

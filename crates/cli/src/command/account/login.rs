@@ -20,7 +20,7 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let name = user_name(&self.name)?;
         console.file()?.prepare()?;
         let engine = self.cluster.engine(console, &name).await?;

@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::context::Console;
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(crate) async fn run(console: &Console) -> Result<()> {
     let file = console.file()?;
     let session = Session::resume(file.load()?, &StateDir::standard()?)?;
     // The keys are wiped here whether or not the cluster can be told.

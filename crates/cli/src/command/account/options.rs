@@ -6,12 +6,12 @@ use serde_json::json;
 
 use crate::context::Console;
 
-pub(super) fn user_name(text: &str) -> Result<UserName, ClientError> {
+pub(crate) fn user_name(text: &str) -> Result<UserName, ClientError> {
     text.parse().map_err(|why: NameError| ClientError::InvalidName { name: text.to_owned(), why })
 }
 
 /// Shows a new recovery code, which is never shown again.
-pub(super) fn show_code(console: &Console, name: &UserName, done: &str, registered: &Registered) {
+pub(crate) fn show_code(console: &Console, name: &UserName, done: &str, registered: &Registered) {
     let code = registered.recovery_code.to_text();
     console.show(
         &json!({ "user": name.as_str(), "recovery_code": code.as_str() }),

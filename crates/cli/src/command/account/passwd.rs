@@ -33,12 +33,12 @@ pub(crate) struct Passwd {
     new_keys: bool,
 }
 
-pub(super) const fn open_sessions(keep: bool) -> OpenSessions {
+pub(crate) const fn open_sessions(keep: bool) -> OpenSessions {
     if keep { OpenSessions::Keep } else { OpenSessions::End }
 }
 
 impl Passwd {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let session = console.file()?.load();
         let (name, engine, session) = if let Some(name) = &self.name {
             (user_name(name)?, console.engine().await?, session.ok())

@@ -1,14 +1,14 @@
 //! `coffer quota`, and what a command says that the quota has stopped.
 
 use anyhow::Result;
-use coffer_client::{ClientError, HomeUsage, Session};
+use coffer_client::HomeUsage;
 use serde_json::json;
 
 use crate::context::Console;
 use crate::ui::output::{bytes_text, time_text};
 use crate::ui::path::user;
 
-pub(super) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
+pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
     let group = group.map(user).transpose()?;
     console
         .in_session(async |session| {

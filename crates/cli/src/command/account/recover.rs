@@ -25,7 +25,7 @@ pub(crate) struct Recover {
 }
 
 impl Recover {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let name = user_name(&self.name)?;
         console.file()?.prepare()?;
         let engine = console.engine().await?;

@@ -23,7 +23,7 @@ pub(crate) struct Register {
 }
 
 impl Register {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let name = user_name(&self.name)?;
         console.file()?.prepare()?;
         let invite = self.invite.as_deref().map(invite_of).transpose()?;
@@ -39,7 +39,7 @@ impl Register {
     }
 }
 
-pub(super) fn invite_of(text: &str) -> Result<Vec<u8>, ClientError> {
+pub(crate) fn invite_of(text: &str) -> Result<Vec<u8>, ClientError> {
     hex::decode(text).map_err(|_| ClientError::Invalid {
         what: "the invite is not one: it has hexadecimal digits only, two for each byte".to_owned(),
     })

@@ -28,7 +28,7 @@ pub(crate) enum SessionCommand {
 }
 
 impl SessionCommand {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.act(console, session).await).await
     }
 

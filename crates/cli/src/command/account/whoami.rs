@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::context::Console;
 use crate::ui::output;
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(crate) async fn run(console: &Console) -> Result<()> {
     let state = console.file()?.load()?;
     console
         .in_session(async |session| {

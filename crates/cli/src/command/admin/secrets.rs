@@ -2,27 +2,20 @@
 
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_authority::ADMINISTRATOR;
-use coffer_client::{
-    AccountOptions, Administration, Authority, ClientError, Endpoint, Engine, PutOptions, Session,
-    StateDir,
-};
+use coffer_client::{Administration, StateDir};
 use coffer_join::token::JoinToken;
 use coffer_kubernetes::{Ensured, Registration, Release, prepare};
 use coffer_login::new_opaque_setup;
-use coffer_model::name::{RemotePath, UserName};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::identity::ProcessIdentity;
-use serde::{Deserialize, Serialize};
-use serde_json::json;
 use zeroize::Zeroizing;
 
-use crate::command::admin::smoke_test::{Account, TEST_USER, random, random_password};
-use crate::command::admin::{Operator, invite};
+use crate::command::admin::smoke_test::{Account, TEST_USER, random_password};
 use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::output;

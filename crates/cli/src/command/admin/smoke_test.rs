@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use anyhow::Context;
 use anyhow::{Result, bail, ensure};
 use coffer_client::{
     AccountOptions, Authority, ClientError, Endpoint, Engine, PutOptions, Session, StateDir,

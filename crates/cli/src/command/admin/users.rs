@@ -15,7 +15,7 @@ pub(crate) struct Users {
 }
 
 impl Users {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let operator = Operator::with_key(&console.global, self.key).await?;
         let (mut all, mut after) = (Vec::new(), String::new());
         loop {

@@ -65,7 +65,7 @@ pub(crate) enum AuditCommand {
 }
 
 impl AuditCommand {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let Self::Log(log) = self;
         log.run(console).await
     }

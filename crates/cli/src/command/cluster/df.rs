@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::health::{self, Room};
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(crate) async fn run(console: &Console) -> Result<()> {
     let status = console.cluster_status().await?;
     console.show(&value(&status), &table(&status));
     Ok(())

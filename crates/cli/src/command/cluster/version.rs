@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::context::Console;
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(crate) async fn run(console: &Console) -> Result<()> {
     let ours = env!("CARGO_PKG_VERSION");
     let mut text = format!("coffer {ours}");
     let theirs = match known_engine(console).await {

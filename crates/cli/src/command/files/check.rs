@@ -20,7 +20,7 @@ pub(crate) struct Check {
 }
 
 impl Check {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.check(console, session).await).await
     }
 

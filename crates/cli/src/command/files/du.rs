@@ -27,7 +27,7 @@ pub(crate) struct Du {
 }
 
 impl Du {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.sum_up(console, session).await).await
     }
 

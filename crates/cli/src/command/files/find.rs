@@ -46,7 +46,7 @@ enum FindKind {
 }
 
 impl Find {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let matches = self.filter()?;

@@ -50,7 +50,7 @@ pub(crate) struct Cat {
 }
 
 impl Get {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let get = async |session: &Session| {
             let session = &self.at.session(session).await?;
             if self.at.is_given() && self.version.is_some() {
@@ -146,7 +146,7 @@ impl Target {
 }
 
 impl Cat {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let print = async |session: &Session| {
             let session = self.at.session(session).await?;
             let one = async |from: &String| print_file(&session, &path(from)?, self.version).await;

@@ -36,7 +36,7 @@ pub(crate) struct Ls {
 }
 
 impl Ls {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let session = self.at.session(session).await?;

@@ -18,7 +18,7 @@ pub(crate) struct Mkdir {
 }
 
 impl Mkdir {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let one = async |text: &String| {

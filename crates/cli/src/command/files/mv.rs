@@ -18,7 +18,7 @@ pub(crate) struct Mv {
 }
 
 impl Mv {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let target = into_directory(&self.target, self.sources.len());

@@ -47,7 +47,7 @@ pub(crate) struct Put {
 }
 
 impl Put {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         if self.sources.len() > 1 && (self.if_version.or(self.offset).is_some() || self.append) {
             let what = "--if-version, --offset and --append are for one file".to_owned();
             return Err(ClientError::Invalid { what }.into());
@@ -205,7 +205,7 @@ fn told_report(
     console.told(&value, &text);
 }
 
-pub(super) fn transfer_json(transfer: &Transfer) -> Value {
+pub(crate) fn transfer_json(transfer: &Transfer) -> Value {
     json!({
         "chunks_sent": transfer.slots_sent,
         "chunk_bytes_sent": transfer.chunk_bytes_sent,
@@ -216,7 +216,7 @@ pub(super) fn transfer_json(transfer: &Transfer) -> Value {
 }
 
 /// Says what became of a tree. Some files that failed are an error of their own.
-fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
+pub(super) fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
     let mut value = transfer_json(&report.transfer);
     if let Value::Object(fields) = &mut value {
         for (key, number) in [

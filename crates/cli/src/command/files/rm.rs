@@ -22,7 +22,7 @@ pub(crate) struct Rm {
 }
 
 impl Rm {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let one = async |text: &String| {

@@ -18,7 +18,7 @@ pub(crate) struct Stat {
 }
 
 impl Stat {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let session = self.at.session(session).await?;

@@ -72,9 +72,9 @@ fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, 
 }
 
 /// Shows differences as they are found, above the progress of what is done about them.
-pub(super) struct Shown {
-    pub(super) progress: Progress,
-    pub(super) json: bool,
+pub(crate) struct Shown {
+    pub(crate) progress: Progress,
+    pub(crate) json: bool,
 }
 
 impl Listener for Shown {
@@ -189,7 +189,7 @@ fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
 }
 
 impl Sync {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.sync(console, session).await).await
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct Tree {
 }
 
 /// A name that a walk through a tree has come to.
-pub(super) fn visit_json(visit: &Visit) -> Value {
+pub(crate) fn visit_json(visit: &Visit) -> Value {
     let mut value = stat_json(&visit.stat);
     if let Value::Object(fields) = &mut value {
         fields.insert("path".to_owned(), visit.path.exact().into());
@@ -32,7 +32,7 @@ pub(super) fn visit_json(visit: &Visit) -> Value {
 }
 
 impl Tree {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.draw(console, session).await).await
     }
 

@@ -47,7 +47,7 @@ fn which(text: &str) -> Result<Which, String> {
 }
 
 impl Restore {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.restore(console, session).await).await
     }
 

@@ -19,7 +19,7 @@ pub(crate) struct Trash {
 }
 
 impl Trash {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let items = session.trash(&path(&self.path)?, self.replaced).await?;

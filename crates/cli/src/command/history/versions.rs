@@ -13,7 +13,7 @@ pub(crate) struct Versions {
 }
 
 impl Versions {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console
             .in_session(async |session| {
                 let versions = session.versions(&path(&self.path)?).await?;

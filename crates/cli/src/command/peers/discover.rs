@@ -29,7 +29,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 const AT_ONCE: usize = 8;
 const REACH_WITHIN: Duration = Duration::from_secs(10);
 
-pub(super) async fn run(console: &Console) -> Result<()> {
+pub(crate) async fn run(console: &Console) -> Result<()> {
     let known = known_clusters(&StateDir::standard()?);
     let is_known = |id: &ClusterId| known.iter().any(|it| it.cluster == *id);
     let found = by_cluster(browse(LISTEN_FOR, is_known).await?);
@@ -69,7 +69,7 @@ fn by_cluster(found: Vec<Found>) -> BTreeMap<ClusterId, Vec<Announcement>> {
 
 /// Which cluster a user means who does not name a server.
 #[derive(Debug, clap::Args)]
-pub(super) struct ClusterArgs {
+pub(crate) struct ClusterArgs {
     /// Where no server is named: use the cluster with this id that is found on the local network, and ask nothing
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
@@ -78,7 +78,7 @@ pub(super) struct ClusterArgs {
 impl ClusterArgs {
     /// The cluster of `--server`; else the one where the user has logged in before on this machine; else one that is announced on
     /// the local network.
-    pub(super) async fn engine(&self, console: &Console, name: &UserName) -> Result<Engine> {
+    pub(crate) async fn engine(&self, console: &Console, name: &UserName) -> Result<Engine> {
         if console.global.server.is_some() {
             return console.engine().await;
         }

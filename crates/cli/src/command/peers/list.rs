@@ -25,7 +25,7 @@ pub(crate) struct Peers {
 }
 
 impl Peers {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &Session| {
             if self.follow {
                 return follow(console, session).await;
@@ -83,7 +83,7 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
 }
 
 /// What happens among people's machines, also after the gateway or the leader that told it has gone.
-pub(super) struct Watching<'a> {
+pub(crate) struct Watching<'a> {
     session: &'a Session,
     messages_only: bool,
     events: Option<PeerEvents>,
@@ -91,12 +91,12 @@ pub(super) struct Watching<'a> {
 }
 
 impl<'a> Watching<'a> {
-    pub(super) fn of(session: &'a Session, messages_only: bool) -> Self {
+    pub(crate) fn of(session: &'a Session, messages_only: bool) -> Self {
         Self { session, messages_only, events: None, began: false }
     }
 
     /// The next event. None: it begins, once more if something ended it, and something may have been missed.
-    pub(super) async fn next(&mut self) -> Result<Option<pb::WatchPeersResponse>, ClientError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<pb::WatchPeersResponse>, ClientError> {
         loop {
             let ended = match &mut self.events {
                 Some(events) => match events.next().await {

@@ -38,7 +38,7 @@ pub(crate) struct Send {
 }
 
 impl Send {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let (to, files) = (user(&self.to)?, self.files()?);
         let send = async |session: &Session| {
             if files.is_empty() {
@@ -115,7 +115,7 @@ pub(crate) struct InboxArgs {
 }
 
 impl InboxArgs {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let wanted = if self.all { Wanted::All } else { Wanted::New };
         let wanted = wanted.sent_by(self.from.as_deref().map(user).transpose()?);
         let show = async |session: &Session| {
@@ -230,7 +230,7 @@ pub(crate) struct Receive {
 }
 
 impl Receive {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let wanted = Wanted::Files.sent_by(self.from.as_deref().map(user).transpose()?);
         let receive = async |session: &Session| {
             let inbox = session.inbox(&wanted).await?;

@@ -62,7 +62,7 @@ pub(crate) struct Peer {
 
 impl Peer {
     /// Takes part whenever the user is logged in, until SIGTERM or SIGINT.
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
         let _telemetry = telemetry::init(LogFormat::Text, &self.logging.log, None)?;

@@ -39,7 +39,7 @@ pub(crate) struct Publish {
 }
 
 impl Publish {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let publish = async |session: &Session| {
             let from = path(&self.path)?;
             let options = PublishOptions {
@@ -96,7 +96,7 @@ pub(crate) struct Unpublish {
 }
 
 impl Unpublish {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let unpublish = async |session: &Session| {
             let gone = session.unpublish(&self.path).await?;
             let text = format!("{gone} is not public any more; who has fetched it keeps it");
@@ -117,7 +117,7 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let search = async |session: &Session| {
             let words = self.words.join(" ");
             let mut found = session.search(&words).await?;

@@ -22,7 +22,7 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &Session| match (&self.path, &self.user) {
             (Some(of), _) => {
                 let list = session.access(&path(of)?).await?;
@@ -56,7 +56,7 @@ impl Access {
     }
 }
 
-pub(super) const fn role_name(role: Role) -> &'static str {
+pub(crate) const fn role_name(role: Role) -> &'static str {
     match role {
         Role::Reader => "reader",
         Role::Writer => "writer",
@@ -64,7 +64,7 @@ pub(super) const fn role_name(role: Role) -> &'static str {
     }
 }
 
-pub(super) fn grant_json(grant: &AccessGrant) -> Value {
+pub(crate) fn grant_json(grant: &AccessGrant) -> Value {
     json!({
         "user": grant.user.as_str(),
         "role": role_name(grant.role),
@@ -76,7 +76,7 @@ pub(super) fn grant_json(grant: &AccessGrant) -> Value {
     })
 }
 
-pub(super) fn grant_line(grant: &AccessGrant) -> String {
+pub(crate) fn grant_line(grant: &AccessGrant) -> String {
     let mut line = format!("{:<8} {}", role_name(grant.role), grant.user);
     if grant.is_group {
         line.push_str(" (group)");
@@ -97,7 +97,7 @@ pub(super) fn grant_line(grant: &AccessGrant) -> String {
 }
 
 /// Says who lost or gained access as a side effect, and returns the same as JSON.
-pub(super) fn report_effects(effects: &[AccessEffect]) -> Value {
+pub(crate) fn report_effects(effects: &[AccessEffect]) -> Value {
     let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect::<Vec<_>>();
     let report = |AccessEffect { path, lost, gained }: &AccessEffect| {
         for (users, verb) in [(lost, "lost"), (gained, "gained")] {

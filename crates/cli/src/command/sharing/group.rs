@@ -60,7 +60,7 @@ pub(crate) enum GroupCommand {
 }
 
 impl GroupCommand {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.act(console, session).await).await
     }
 

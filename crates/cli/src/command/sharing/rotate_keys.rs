@@ -17,7 +17,7 @@ pub(crate) struct RotateKeys {
 }
 
 impl RotateKeys {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let rotate = async |session: &Session| {
             let path = path(&self.path)?;
             let Rotation { rotated, skipped } = session.rotate_keys(&path).await?;

@@ -48,7 +48,7 @@ enum YesNo {
 }
 
 impl Share {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         console.in_session(async |session| self.share(console, session).await).await
     }
 

@@ -17,7 +17,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let show = async |session: &Session| {
             if self.by_me {
                 return show_own(console, session).await;
@@ -51,7 +51,7 @@ async fn show_own(console: &Console, session: &Session) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn item_json(item: &SharedItem) -> Value {
+pub(crate) fn item_json(item: &SharedItem) -> Value {
     json!({
         "path": item.path.exact(),
         "kind": output::kind_name(item.kind),
@@ -63,7 +63,7 @@ pub(super) fn item_json(item: &SharedItem) -> Value {
     })
 }
 
-pub(super) fn item_line(item: &SharedItem) -> String {
+pub(crate) fn item_line(item: &SharedItem) -> String {
     let until = item
         .until
         .map_or_else(String::new, |until| format!("  until {}", log_time_text(until.unix_ms())));

@@ -9,7 +9,7 @@ use crate::ui::output;
 use crate::ui::path::{path, user};
 
 /// What a revocation does not undo.
-pub(super) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded copies and the keys of earlier content cannot be revoked";
+pub(crate) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded copies and the keys of earlier content cannot be revoked";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Unshare {
@@ -20,7 +20,7 @@ pub(crate) struct Unshare {
 }
 
 impl Unshare {
-    pub(super) async fn run(self, console: &Console) -> Result<()> {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let unshare = async |session: &coffer_client::Session| {
             let (path, user) = (path(&self.path)?, user(&self.user)?);
             let changed =

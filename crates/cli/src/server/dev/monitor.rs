@@ -11,12 +11,12 @@ use crate::provision::bootstrap::Founded;
 const FOLDER: &str = "monitoring";
 /// Anybody may read them.
 const MODE: u32 = 0o644;
-const RULES: &str = include_str!("../../../../deploy/helm/coffer/monitoring/rules.yaml");
+const RULES: &str = include_str!("../../../../../deploy/helm/coffer/monitoring/rules.yaml");
 const BOARDS: [(&str, &str); 4] = [
-    ("overview", include_str!("../../../../deploy/helm/coffer/monitoring/boards/overview.json")),
-    ("raft", include_str!("../../../../deploy/helm/coffer/monitoring/boards/raft.json")),
-    ("security", include_str!("../../../../deploy/helm/coffer/monitoring/boards/security.json")),
-    ("storage", include_str!("../../../../deploy/helm/coffer/monitoring/boards/storage.json")),
+    ("overview", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/overview.json")),
+    ("raft", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/raft.json")),
+    ("security", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/security.json")),
+    ("storage", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/storage.json")),
 ];
 
 /// Writes the files, and gives the two commands that show the cluster.

@@ -2,9 +2,6 @@
 
 use coffer_authority::EnrolError;
 use coffer_kubernetes::PrepareError;
-use coffer_service::config::ConfigError;
-use coffer_service::tls::TlsError;
-use coffer_service::tls::identity::IdentityError;
 
 pub(super) fn number_of(error: &anyhow::Error) -> Option<u8> {
     if error.chain().any(is_of_the_configuration) {

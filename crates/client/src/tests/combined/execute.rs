@@ -56,7 +56,7 @@ impl Cluster {
         step: &Step,
     ) -> Result<(), ClientError> {
         // The cached share list expires by the wall clock, which would make runs differ.
-        self.sessions[step.user].forget_shares();
+        self.sessions[step.user].metadata.forget_shares();
         let result = self.call(history, step).await;
         self.note_revision(step.user).await;
         result
@@ -74,7 +74,7 @@ impl Cluster {
 
     async fn note_revision(&mut self, user: Name) {
         let now = self.sessions[user].as_of(Moment::Revision(u64::MAX)).await.unwrap();
-        self.revisions.push(now.at());
+        self.revisions.push(now.metadata.at());
     }
 
     async fn call(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {

@@ -84,12 +84,8 @@ impl Fixture {
 
     async fn draft(&self, of: &str) -> Draft<'_> {
         let inode = self.inode(of).await;
-        let change = self
-            .metadata
-            .changes()
-            .into_iter()
-            .rfind(|it| it.object == Object::Vault(inode))
-            .unwrap();
+        let change =
+            self.changes().into_iter().rfind(|it| it.object == Object::Vault(inode)).unwrap();
         let hash = change.leaf_hash(&self.cluster.cluster);
         let Leaf::Access(leaf) = change.leaf else { panic!("{of} is not shared") };
         let members = decode("members", &self.keys.blobs[&leaf.members]).unwrap();

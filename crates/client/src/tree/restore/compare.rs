@@ -244,7 +244,7 @@ impl<'a> Names<'a> {
     /// The tag of the next one; none at the end.
     async fn tag(&mut self) -> Result<Option<coffer_model::id::NameTag>, ClientError> {
         while self.page.is_empty() && !self.ended {
-            match self.listing.next_page_of_any(self.session).await {
+            match self.listing.next_page_of_any(&self.session.metadata).await {
                 Ok(Some(page)) => self.page = page.into(),
                 Ok(None) => self.ended = true,
                 // It was purged, and what was in it with it.

@@ -186,7 +186,7 @@ impl Walk {
     /// Compares the next page of a directory.
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
         let session = self.pass.session.clone();
-        let Some(mut page) = frame.listing.next_page_of_any(&session).await? else {
+        let Some(mut page) = frame.listing.next_page_of_any(&session.metadata).await? else {
             frame.ended = true;
             return Ok(());
         };

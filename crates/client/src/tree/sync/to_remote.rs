@@ -383,7 +383,7 @@ impl Walk {
         let session = self.pass.session.clone();
         let mut listing = Listing::of(Arc::clone(remote), nothing(), false, LIST_PAGE);
         let (mut names, mut removed) = (0, 0);
-        while let Some(mut page) = listing.next_page_of_any(&session).await? {
+        while let Some(mut page) = listing.next_page_of_any(&session.metadata).await? {
             page.retain(|found| !self.pass.removals.is_staged(found.name.as_str()));
             let path = frame.path.clone();
             names += page.len();
