@@ -1,5 +1,5 @@
-# What Prometheus computes from the metrics of a Coffer cluster, and when it alerts. Each alert has a page of the same name in
-# docs/runbooks. The aim is that 99.9 % of calls succeed over 30 days. Tests: deploy/helm/tests/alerts.
+# Prometheus recording and alerting rules for Coffer. Each alert has a runbook of the same name in docs/runbooks.
+# The availability objective is 99.9% of requests over 30 days. Tests: deploy/helm/tests/alerts.
 groups:
   - name: coffer.rules
     rules:
@@ -24,7 +24,7 @@ groups:
         expr: coffer_volume_free_bytes / (coffer_volume_size_bytes > 0)
       - record: coffer:capacity:ratio
         expr: sum by (job) (coffer_storage_used_bytes) / sum by (job) (coffer_storage_capacity_bytes)
-      # Members are scraped at different moments: beside the newest value of another one, each seems to be behind under load.
+      # Compare with the value from a minute ago. Members are scraped at different times, so under load each would seem to lag.
       - record: coffer:behind:entries
         expr: |
           clamp_min(
@@ -40,8 +40,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A process of the cluster cannot be reached.
-          description: "{{ $labels.instance }} of {{ $labels.job }} has not answered Prometheus for 5 minutes."
+          summary: A server is down or cannot be scraped.
+          description: "Prometheus has been unable to scrape {{ $labels.instance }} in {{ $labels.job }} for 5 minutes."
           runbook: docs/runbooks/CofferProcessDown.md
       - alert: CofferMetricsAbsent
         expr: |
@@ -50,24 +50,24 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: No process of one kind reports to Prometheus.
-          description: "No process with the role {{ $labels.role }} is scraped: all of them are down, or none is found."
+          summary: No metrics from any server of one role.
+          description: "Prometheus has no metrics for the role {{ $labels.role }}. Its servers are all down or are not being discovered."
           runbook: docs/runbooks/CofferMetricsAbsent.md
       - alert: CofferNoLeader
         expr: max by (job) (coffer_raft_is_leader) == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No metadata member leads.
-          description: "{{ $labels.job }} takes no changes and answers no reads."
+          summary: The metadata members have no leader.
+          description: "{{ $labels.job }} cannot serve reads or writes."
           runbook: docs/runbooks/CofferNoLeader.md
       - alert: CofferMemberMissing
         expr: sum by (job) (coffer_raft_has_leader) < max by (job) (coffer_raft_voters)
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A metadata member does not take part.
-          description: "Only {{ $value }} metadata members of {{ $labels.job }} follow a leader."
+          summary: A metadata member is unavailable.
+          description: "Only {{ $value }} metadata members in {{ $labels.job }} are following a leader."
           runbook: docs/runbooks/CofferMemberMissing.md
       - alert: CofferQuorumAtRisk
         expr: |
@@ -76,24 +76,24 @@ groups:
         for: 15m
         labels: {severity: critical}
         annotations:
-          summary: The loss of one more metadata member stops the cluster.
-          description: "Only {{ $value }} metadata members of {{ $labels.job }} are left, which is just a majority."
+          summary: One more metadata member failure will stop the cluster.
+          description: "Only {{ $value }} metadata members in {{ $labels.job }} are available, the minimum for a quorum."
           runbook: docs/runbooks/CofferQuorumAtRisk.md
       - alert: CofferLeaderChanges
         expr: max by (job) (increase(coffer_raft_leader_changes_total[15m])) >= 4
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: The metadata members keep electing leaders.
-          description: "{{ $labels.job }} has had {{ $value | printf \"%.0f\" }} leaders within 15 minutes."
+          summary: The metadata leader is changing frequently.
+          description: "{{ $labels.job }} had {{ $value | printf \"%.0f\" }} leader changes in the last 15 minutes."
           runbook: docs/runbooks/CofferLeaderChanges.md
       - alert: CofferMemberBehind
         expr: coffer:behind:entries > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A metadata member does not keep up.
-          description: "{{ $labels.instance }} is {{ $value }} entries behind."
+          summary: A metadata member is lagging.
+          description: "{{ $labels.instance }} is {{ $value }} log entries behind."
           runbook: docs/runbooks/CofferMemberBehind.md
       - alert: CofferCallsFailing
         expr: |
@@ -102,8 +102,8 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Calls fail.
-          description: "{{ $value | humanizePercentage }} of the calls to the gateways of {{ $labels.job }} failed within the last hour."
+          summary: The gateway error rate is high.
+          description: "{{ $value | humanizePercentage }} of gateway requests in {{ $labels.job }} failed in the last hour."
           runbook: docs/runbooks/CofferCallsFailing.md
       - alert: CofferCallsFailingSlowly
         expr: |
@@ -112,16 +112,16 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: Some calls keep failing.
-          description: "{{ $value | humanizePercentage }} of the calls to the gateways of {{ $labels.job }} failed within the last six hours."
+          summary: The gateway error rate is persistently elevated.
+          description: "{{ $value | humanizePercentage }} of gateway requests in {{ $labels.job }} failed in the last 6 hours."
           runbook: docs/runbooks/CofferCallsFailingSlowly.md
       - alert: CofferCallsSlow
         expr: coffer:latency_p99:5m > 1
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Calls take long.
-          description: "One in a hundred calls to the gateways of {{ $labels.job }} takes {{ $value | humanizeDuration }} or longer."
+          summary: Gateway latency is high.
+          description: "The p99 latency of gateway requests in {{ $labels.job }} is {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/CofferCallsSlow.md
       - alert: CofferSyncSlow
         expr: |
@@ -129,63 +129,63 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The disk of a metadata member is slow.
-          description: "One in a hundred writes of {{ $labels.instance }} takes {{ $value | humanizeDuration }} to reach the disk."
+          summary: A metadata member's disk is slow.
+          description: "The p99 disk sync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/CofferSyncSlow.md
       - alert: CofferLimitNear
         expr: coffer:limit:ratio > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A process is close to one of its bounds.
-          description: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its bound {{ $labels.limit }}."
+          summary: A server is close to a resource limit.
+          description: "{{ $labels.instance }} is using {{ $value | humanizePercentage }} of its {{ $labels.limit }} limit."
           runbook: docs/runbooks/CofferLimitNear.md
       - alert: CofferOverloaded
         expr: sum by (job, instance) (rate(coffer_refused_total{reason="OVERLOADED"}[5m])) > 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A process refuses work because it has too much.
-          description: "{{ $labels.instance }} refuses {{ $value | printf \"%.1f\" }} calls a second."
+          summary: A server is overloaded.
+          description: "{{ $labels.instance }} is rejecting {{ $value | printf \"%.1f\" }} requests per second."
           runbook: docs/runbooks/CofferOverloaded.md
       - alert: CofferRestarting
         expr: changes(process_start_time_seconds[1h]) > 3 and on (job, instance) coffer_build_info
         labels: {severity: warning}
         annotations:
-          summary: A process starts again and again.
-          description: "{{ $labels.instance }} was started {{ $value }} times within the last hour."
+          summary: A server is restarting repeatedly.
+          description: "{{ $labels.instance }} restarted {{ $value }} times in the last hour."
           runbook: docs/runbooks/CofferRestarting.md
       - alert: CofferVersionsMixed
         expr: count by (job) (count by (job, version) (coffer_build_info)) > 1
         for: 1d
         labels: {severity: info}
         annotations:
-          summary: The processes have run different versions for a day.
-          description: "{{ $labels.job }} has {{ $value }} versions: an upgrade was begun and not finished."
+          summary: Servers have run different versions for a day.
+          description: "{{ $labels.job }} is running {{ $value }} versions. Finish the upgrade."
           runbook: docs/runbooks/CofferVersionsMixed.md
       - alert: CofferClockWrong
         expr: abs(coffer_clock_offset_seconds) > 30
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The clock of a machine is wrong.
-          description: "The clock of {{ $labels.instance }} differs from the leading member's by {{ $value | humanizeDuration }}."
+          summary: A server's clock is out of sync.
+          description: "The clock of {{ $labels.instance }} differs from the metadata leader's by {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/CofferClockWrong.md
       - alert: CofferCertificateEnding
         expr: (coffer_certificate_expiry_timestamp_seconds > 0) - time() < 10 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A certificate ends within ten days.
-          description: "The certificate ({{ $labels.what }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+          summary: A certificate expires within 10 days.
+          description: "The certificate ({{ $labels.what }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/CofferCertificateEnding.md
       - alert: CofferCertificateEndingNow
         expr: (coffer_certificate_expiry_timestamp_seconds > 0) - time() < 2 * 86400
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: A certificate ends within two days.
-          description: "The certificate ({{ $labels.what }}) of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}; then nobody can reach that process."
+          summary: A certificate expires within 2 days.
+          description: "The certificate ({{ $labels.what }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}. The server will then be unreachable."
           runbook: docs/runbooks/CofferCertificateEndingNow.md
 
   - name: coffer.storage
@@ -195,39 +195,39 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A storage node does not report.
-          description: "{{ $value }} storage nodes of {{ $labels.job }} have not reported for 5 minutes."
+          summary: A storage node is unreachable.
+          description: "{{ $value }} storage nodes in {{ $labels.job }} have not reported for 5 minutes."
           runbook: docs/runbooks/CofferNodeSilent.md
       - alert: CofferCopiesMissing
         expr: sum by (job) (coffer_storage_missing_chunks) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: Some chunks have fewer copies than they should.
-          description: "{{ $value }} copies of chunks of {{ $labels.job }} are still to be made."
+          summary: Some chunks are under-replicated.
+          description: "{{ $value }} chunk replicas in {{ $labels.job }} are awaiting repair."
           runbook: docs/runbooks/CofferCopiesMissing.md
       - alert: CofferChunksDamaged
         expr: increase(coffer_storage_corrupt_total[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: A disk returns damaged data.
-          description: "{{ $labels.instance }} found {{ $value | printf \"%.0f\" }} damaged chunks within the last hour, and fetches them again."
+          summary: A storage node found corrupt data on its disk.
+          description: "{{ $labels.instance }} found {{ $value | printf \"%.0f\" }} corrupt chunks in the last hour. It repairs them from other replicas."
           runbook: docs/runbooks/CofferChunksDamaged.md
       - alert: CofferWritesRefused
         expr: coffer_storage_poisoned > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A storage node takes no writes, because its disk failed.
-          description: "{{ $labels.instance }} needs a look at its disk, and a start."
+          summary: A storage node is read-only after a disk failure.
+          description: "{{ $labels.instance }} is rejecting writes. Check its disk, then restart it."
           runbook: docs/runbooks/CofferWritesRefused.md
       - alert: CofferVolumeFilling
         expr: coffer:volume_free:ratio < 0.15
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: A volume is filling.
-          description: "{{ $value | humanizePercentage }} of the volume of {{ $labels.instance }} is free."
+          summary: A volume is low on space.
+          description: "The volume of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space."
           runbook: docs/runbooks/CofferVolumeFilling.md
       - alert: CofferVolumeFull
         expr: coffer:volume_free:ratio < 0.05
@@ -235,15 +235,15 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A volume is nearly full.
-          description: "{{ $value | humanizePercentage }} of the volume of {{ $labels.instance }} is free; it takes little or nothing new."
+          description: "The volume of {{ $labels.instance }} has {{ $value | humanizePercentage }} free space. Writes may be rejected."
           runbook: docs/runbooks/CofferVolumeFull.md
       - alert: CofferVolumeFullSoon
         expr: predict_linear(coffer_volume_free_bytes[6h], 3 * 86400) < 0 and coffer_volume_size_bytes > 0
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A volume is full within three days, if it goes on like this.
-          description: "The volume of {{ $labels.instance }} has been filling for an hour or longer at a pace that leaves nothing in three days."
+          summary: A volume is predicted to fill up within 3 days.
+          description: "At the growth rate of the last 6 hours, the volume of {{ $labels.instance }} will be full within 3 days."
           runbook: docs/runbooks/CofferVolumeFullSoon.md
       - alert: CofferCapacityLow
         expr: coffer:capacity:ratio > 0.85
@@ -251,39 +251,39 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The storage nodes are nearly full.
-          description: "{{ $value | humanizePercentage }} of the capacity of {{ $labels.job }} is used."
+          description: "{{ $labels.job }} is using {{ $value | humanizePercentage }} of its storage capacity."
           runbook: docs/runbooks/CofferCapacityLow.md
       - alert: CofferScrubOld
         expr: time() - coffer_storage_scrub_complete_timestamp_seconds > 30 * 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: A storage node has not read back all it keeps for a month.
-          description: "The last complete pass of {{ $labels.instance }} ended {{ $value | humanizeDuration }} ago."
+          summary: A storage node has not completed a scrub in 30 days.
+          description: "The last complete scrub on {{ $labels.instance }} finished {{ $value | humanizeDuration }} ago."
           runbook: docs/runbooks/CofferScrubOld.md
       - alert: CofferPurgeBehind
         expr: max by (job) (coffer_purge_overdue_seconds) > 86400
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: Deleted files are not purged in time.
-          description: "The oldest one of {{ $labels.job }} has been due for {{ $value | humanizeDuration }}."
+          summary: Purging of deleted files is behind schedule.
+          description: "The oldest deleted item in {{ $labels.job }} is {{ $value | humanizeDuration }} overdue for purging."
           runbook: docs/runbooks/CofferPurgeBehind.md
       - alert: CofferLayoutPending
         expr: max by (job) (coffer_former_layouts) > 0
         for: 1d
         labels: {severity: warning}
         annotations:
-          summary: A change of the layout has not come to its end for a day.
-          description: "{{ $value }} former layouts of {{ $labels.job }} still wait for storage nodes."
+          summary: A rebalance has been incomplete for a day.
+          description: "{{ $value }} previous layouts in {{ $labels.job }} are still waiting for storage nodes to verify their data."
           runbook: docs/runbooks/CofferLayoutPending.md
       - alert: CofferHomesNearlyFull
         expr: max by (job) (coffer_homes_nearly_full) > 0
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: Users have nearly used up their quota.
-          description: "{{ $value }} homes of {{ $labels.job }} have less than a tenth of their quota left."
+          summary: Some homes are close to their quota.
+          description: "{{ $value }} homes in {{ $labels.job }} have less than 10% of their quota left."
           runbook: docs/runbooks/CofferHomesNearlyFull.md
 
   - name: coffer.security
@@ -292,16 +292,16 @@ groups:
         expr: increase(coffer_audit_events_lost_total[10m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Lines of the audit log were lost.
-          description: "{{ $labels.instance }} lost {{ $value | printf \"%.0f\" }} lines within ten minutes."
+          summary: Audit events were lost.
+          description: "{{ $labels.instance }} dropped {{ $value | printf \"%.0f\" }} audit events in the last 10 minutes."
           runbook: docs/runbooks/CofferAuditLinesLost.md
       - alert: CofferTelemetryLost
         expr: increase(coffer_telemetry_undelivered_total[10m]) > 0
         for: 30m
         labels: {severity: info}
         annotations:
-          summary: Traces or log lines do not reach the collector.
-          description: "{{ $labels.instance }} could not deliver {{ $value | printf \"%.0f\" }} spans and lines within ten minutes."
+          summary: Traces or logs are not reaching the collector.
+          description: "{{ $labels.instance }} failed to deliver {{ $value | printf \"%.0f\" }} spans and log records in the last 10 minutes."
           runbook: docs/runbooks/CofferTelemetryLost.md
       - alert: CofferLoginsFailing
         expr: |
@@ -311,6 +311,6 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Far more logins fail than succeed.
-          description: "{{ $value | printf \"%.0f\" }} logins to {{ $labels.job }} were begun and not finished within the last hour."
+          summary: Most login attempts are failing.
+          description: "{{ $value | printf \"%.0f\" }} login attempts in {{ $labels.job }} failed or were abandoned in the last hour."
           runbook: docs/runbooks/CofferLoginsFailing.md
