@@ -1,6 +1,6 @@
 apiVersion: v2
 name: coffer
-description: Encrypted, versioned file storage that a team runs itself
+description: Self-hosted, encrypted and versioned file storage for teams
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

@@ -1,28 +1,27 @@
-# The README's table is made of this file by deploy/helm/make-readme: a comment directly above a key describes it.
+# The comment directly above a key is its description in README.md. Run deploy/helm/make-readme after changing one.
 
-# Replaces `coffer` in the names of the release's objects.
+# Replaces `coffer` in object names.
 nameOverride: ""
-# The whole beginning of the names of the release's objects, at most 40 characters.
+# Full prefix of object names, at most 40 characters.
 fullnameOverride: ""
-# Labels that every object and every pod gets besides the usual ones.
+# Extra labels for all objects and pods.
 commonLabels: {}
 
 image:
-  # A registry host and path before the repository, such as that of a mirror without a way out. Empty: none.
+  # Registry host and path, such as an air-gapped mirror.
   registry: ""
-  # The image's name.
+  # Image name.
   repository: coffer
-  # The image's tag. Empty: the chart's appVersion. There is no way to ask for `latest`.
+  # Image tag; `latest` is rejected. Empty: the chart's appVersion.
   tag: ""
-  # The image's digest, sha256 and 64 hexadecimal digits. Given, it decides and not the tag. A production release sets it.
+  # Image digest (`sha256:…`), which overrides the tag. Set it in production.
   digest: ""
-  # When nodes fetch the image.
+  # Image pull policy.
   pullPolicy: IfNotPresent
-# Names of Secrets with which nodes fetch the image, each as `name: …`.
+# Pull secrets, each as `name: …`.
 imagePullSecrets: []
 
-# The security context of all pods, as in Kubernetes, and of their containers, which get no capabilities and no writable root
-# whatever stands here. An empty user or group, "", is left to the cluster, as OpenShift wants it.
+# Pod and container security context. Set a user or group to "" to let the cluster assign it.
 securityContext:
   runAsUser: 65532
   runAsGroup: 65532
@@ -33,96 +32,95 @@ securityContext:
     type: RuntimeDefault
 
 serviceAccount:
-  # Annotations of the pods' service accounts.
+  # Service account annotations.
   annotations: {}
 
 ports:
-  # The gateway's port, for clients.
+  # Gateway port.
   grpc: 7420
-  # The metadata members' port. It stays as it was when the cluster was founded.
+  # Metadata port. Fixed at bootstrap.
   raft: 7421
-  # The storage nodes' port.
+  # Storage node port.
   chunks: 7422
-  # The authority's port.
+  # Authority port.
   authority: 7423
-  # The storage nodes' port for clients, where storage.direct is enabled.
+  # Storage node port for `storage.direct`.
   direct: 7424
-  # The port of health and metrics, on every pod.
+  # Health and metrics port.
   health: 9420
 
-# What goes into the log: off, error, warn, info, debug or trace, and for single parts such as `info,coffer_gateway=debug`.
+# `off`, `error`, `warn`, `info`, `debug` or `trace`, optionally per module: `info,coffer_gateway=debug`.
 logLevel: info
-# The address of an OpenTelemetry collector (OTLP over gRPC), `http://host:port`. Empty: no traces are made.
+# OTLP/gRPC collector, as `http://host:port`. Empty: no tracing.
 otlpEndpoint: ""
 
 administrator:
-  # A Secret of yours with the first administrator's key under `administrator`. Empty: one is made, once, in the release's Secret.
-  # Later administrators come and go with `coffer admin`.
+  # Secret with the first administrator's key in `administrator`. Empty: generated. Add others with `coffer admin`.
   existingSecret: ""
 
 authority:
-  # A Secret of yours with the issuing certificate and its key under `ca.pem` and `ca.key`. Empty: one is made, once.
+  # Secret with the CA in `ca.pem` and `ca.key`. Empty: generated.
   existingSecret: ""
   certManager:
-    # Has cert-manager issue an intermediate authority. Not together with authority.existingSecret.
+    # Have cert-manager issue and renew an intermediate CA. Excludes `authority.existingSecret`.
     enabled: false
     issuerRef:
-      # The issuer's name. It has to be one that issues authorities (isCA).
+      # Issuer name. It must issue CA certificates.
       name: ""
-      # Issuer or ClusterIssuer, or another kind that cert-manager knows.
+      # Issuer kind, such as `ClusterIssuer`.
       kind: Issuer
-      # The issuer's API group.
+      # Issuer API group.
       group: cert-manager.io
-    # How long the intermediate authority is good for. Much longer than certificateLife.
+    # CA lifetime. Keep it well above `certificateLife`.
     duration: 8760h
-    # How long before its end it is renewed.
+    # Renew the CA this long before expiry.
     renewBefore: 2920h
-  # Whether anybody who reaches the gateway may register. Otherwise an invite is needed. Used when the cluster is founded;
-  # later it is `coffer order registration`. While registration is open, an upgrade with `false` is rejected.
+  # Allow registration without an invite. After bootstrap, use `coffer order registration`. Upgrades reject `false`
+  # while registration is open.
   openRegistration: false
-  # How long the owner of a lost volume must have been silent before a new one takes its place. Empty: never by itself.
-  # Used when the cluster is founded; later it is `coffer join policy`.
+  # How long a server must be unreachable before a pod with a new volume replaces it. Empty: never. After bootstrap, use
+  # `coffer join policy`.
   replaceAfter: 10m
-  # How long the certificates of pods are good for. Half of that after, they are renewed.
+  # Lifetime of pod certificates. Pods renew them at least every ten minutes.
   certificateLife: 30d
-  # Labels of the pods.
+  # Pod labels.
   podLabels: {}
-  # Annotations of the pods.
+  # Pod annotations.
   podAnnotations: {}
-  # Which nodes the pods may run on.
+  # Node selector.
   nodeSelector: {}
-  # Taints the pods tolerate.
+  # Tolerations.
   tolerations: []
-  # Where else the pods may run or not, as a pod's `affinity`.
+  # Affinity rules, added to the chart's own.
   affinity: {}
-  # The pods' priority class. Empty: none.
+  # Priority class.
   priorityClassName: ""
-  # The pods' runtime class. Empty: the node's default.
+  # Runtime class.
   runtimeClassName: ""
-  # More environment variables of the container. Those that the chart sets are refused.
+  # Extra environment variables. Those the chart sets are rejected.
   extraEnv: []
-  # More volumes of the pods.
+  # Extra volumes.
   extraVolumes: []
-  # Where the container has them.
+  # Extra volume mounts.
   extraVolumeMounts: []
-  # More containers of the pods, each with a security context and resources of its own.
+  # Sidecars, each with its own security context and resources.
   extraContainers: []
-  # How long a node may take to stop a pod, in seconds.
+  # Shutdown grace period.
   terminationGracePeriodSeconds: 60
   persistence:
-    # The volume's size.
+    # Volume size, in Mi, Gi or Ti.
     size: 1Gi
-    # The volume's storage class. Empty: the cluster's default.
+    # Storage class. Empty: the cluster default.
     storageClassName: ""
-    # The volume's access modes.
+    # Volume access modes.
     accessModes:
       - ReadWriteOnce
-    # The claim's annotations. Used when it is made; later it is `kubectl annotate pvc`.
+    # Annotations for new claims. For existing ones, use `kubectl annotate pvc`.
     annotations: {}
   podDisruptionBudget:
-    # Whether there is a budget. It lets the one pod go, or no node could be drained.
+    # Create a disruption budget. It allows evicting the single pod.
     enabled: true
-  # What the container asks for and may use at most.
+  # Resource requests and limits.
   resources:
     requests:
       cpu: 25m
@@ -132,58 +130,58 @@ authority:
       memory: 256Mi
 
 metadata:
-  # How many metadata members there are: 1, 3 or 5. A cluster that runs gets more by `coffer member add`, and fewer by
-  # `coffer member remove`.
+  # Number of members: 1, 3 or 5. Resizing also needs `coffer member add` or `remove`.
   members: 3
-  # Timing of the group, as in the configuration file, such as `heartbeat: 300ms`. Empty: what suits one data centre.
+  # Raft timing: `heartbeat`, `electionMin`, `electionMax`, `tick` and `stepDown` (camelCase, unlike the configuration
+  # file), such as `heartbeat: 300ms`. Defaults suit one data centre.
   timing: {}
-  # Whether pods are kept apart: soft (if there is room), hard (one per node) or none.
+  # Spread pods across nodes: `soft` (preferred), `hard` (required) or `none`.
   antiAffinity: soft
-  # Labels of the pods.
+  # Pod labels.
   podLabels: {}
-  # Annotations of the pods.
+  # Pod annotations.
   podAnnotations: {}
-  # Which nodes the pods may run on.
+  # Node selector.
   nodeSelector: {}
-  # Taints the pods tolerate.
+  # Tolerations.
   tolerations: []
-  # Where else the pods may run or not, as a pod's `affinity`. It is added to what antiAffinity says.
+  # Affinity rules, added to the chart's own.
   affinity: {}
-  # How the pods are spread, as a pod's `topologySpreadConstraints`. Each takes the place of what antiAffinity says about its
-  # topology key. Without a labelSelector it counts the pods of this role.
+  # Spread constraints. Each replaces the chart's own for its topology key. `labelSelector` defaults to this role's
+  # pods.
   topologySpreadConstraints: []
-  # The pods' priority class. Empty: none.
+  # Priority class.
   priorityClassName: ""
-  # The pods' runtime class. Empty: the node's default.
+  # Runtime class.
   runtimeClassName: ""
-  # More environment variables of the container. Those that the chart sets are refused.
+  # Extra environment variables. Those the chart sets are rejected.
   extraEnv: []
-  # More volumes of the pods.
+  # Extra volumes.
   extraVolumes: []
-  # Where the container has them.
+  # Extra volume mounts.
   extraVolumeMounts: []
-  # More containers of the pods, each with a security context and resources of its own.
+  # Sidecars, each with its own security context and resources.
   extraContainers: []
-  # How long a node may take to stop a pod, in seconds.
+  # Shutdown grace period.
   terminationGracePeriodSeconds: 60
-  # How long a pod must have been ready before the next one is replaced, in seconds.
+  # Time a pod must be ready before a rollout continues.
   minReadySeconds: 5
   persistence:
-    # Each volume's size.
+    # Volume size, in Mi, Gi or Ti.
     size: 10Gi
-    # The volumes' storage class. Empty: the cluster's default.
+    # Storage class. Empty: the cluster default.
     storageClassName: ""
-    # The volumes' access modes.
+    # Volume access modes.
     accessModes:
       - ReadWriteOnce
-    # The claims' annotations. Used when they are made; later it is `kubectl annotate pvc`.
+    # Annotations for new claims. For existing ones, use `kubectl annotate pvc`.
     annotations: {}
   podDisruptionBudget:
-    # Whether evictions are limited.
+    # Create a disruption budget.
     enabled: true
-    # How many pods may be evicted at a time. A majority of the members has to stay.
+    # Concurrent evictions. A majority must remain.
     maxUnavailable: 1
-  # What the container asks for and may use at most.
+  # Resource requests and limits.
   resources:
     requests:
       cpu: 100m
@@ -193,80 +191,77 @@ metadata:
       memory: 1Gi
 
 storage:
-  # How many storage nodes there are, in all zones together. A cluster that runs gets more by `coffer node add`, and fewer
-  # by `coffer node drain`.
+  # Total number of storage nodes. Resizing also needs `coffer node add` or `drain`.
   replicas: 3
-  # Zones (values of the node label topology.kubernetes.io/zone), each with a StatefulSet of its own and the same number of
-  # nodes. Empty: one StatefulSet, and the scheduler spreads its pods.
+  # Values of `topology.kubernetes.io/zone`. Each gets a StatefulSet with an equal share of the nodes. Empty: one
+  # StatefulSet.
   zones: []
-  # With zones: those whose pods an upgrade replaces. The others keep what they run, because the StatefulSets of several
-  # zones would not wait for each other. NOTES.txt has the commands that go from zone to zone.
+  # Zones whose pods an upgrade replaces. List one at a time.
   updateZones: []
-  # How much each storage node offers to keep, such as 90Gi. Empty: nine tenths of persistence.size.
+  # Capacity per node, such as 90Gi. Empty: 90% of `persistence.size`.
   capacity: ""
-  # Of how much a node is to keep compared with the others. Double the size, double the weight. Used when the cluster is
-  # founded; later it is `coffer node set`.
+  # Each node's relative share of the data. After bootstrap, use `coffer node set`.
   weight: 1
-  # How long it takes at least to read everything back once and check it. Empty: the program's default.
+  # Minimum duration of a full scrub. Empty: 7d.
   scrubEvery: ""
-  # How fast it is read at most, such as 20MiB. Empty: the program's default.
+  # Scrub rate limit. Empty: 20MiB.
   scrubBytesPerSecond: ""
-  # How often it is looked whether segments are worth compacting. Empty: the program's default.
+  # Compaction check interval. Empty: 1h.
   compactEvery: ""
-  # How much of a segment has to be dead for it to be compacted, in percent. 0: the program's default.
+  # Percentage of dead data at which a segment is compacted. 0: 50.
   compactDeadPercent: 0
-  # How fast what is still good is written anew at most, such as 20MiB. Empty: the program's default.
+  # Compaction rate limit. Empty: 20MiB.
   compactBytesPerSecond: ""
   direct:
-    # Whether clients that reach the storage nodes bring chunks to them, past the gateway.
+    # Let clients transfer chunks directly, bypassing gateways.
     enabled: false
-    # Who may connect to them, as NetworkPolicy peers. Empty: anybody.
+    # NetworkPolicy peers allowed to do so. Empty: all.
     clients: []
-  # Whether pods are kept apart: soft (if there is room), hard (one per node) or none.
+  # Spread pods across nodes: `soft` (preferred), `hard` (required) or `none`.
   antiAffinity: soft
-  # Labels of the pods.
+  # Pod labels.
   podLabels: {}
-  # Annotations of the pods.
+  # Pod annotations.
   podAnnotations: {}
-  # Which nodes the pods may run on.
+  # Node selector.
   nodeSelector: {}
-  # Taints the pods tolerate.
+  # Tolerations.
   tolerations: []
-  # Where else the pods may run or not, as a pod's `affinity`. It is added to what antiAffinity says.
+  # Affinity rules, added to the chart's own.
   affinity: {}
-  # How the pods are spread, as a pod's `topologySpreadConstraints`. Each takes the place of what antiAffinity says about its
-  # topology key. Without a labelSelector it counts the pods of this role.
+  # Spread constraints. Each replaces the chart's own for its topology key. `labelSelector` defaults to this role's
+  # pods.
   topologySpreadConstraints: []
-  # The pods' priority class. Empty: none.
+  # Priority class.
   priorityClassName: ""
-  # The pods' runtime class. Empty: the node's default.
+  # Runtime class.
   runtimeClassName: ""
-  # More environment variables of the container. Those that the chart sets are refused.
+  # Extra environment variables. Those the chart sets are rejected.
   extraEnv: []
-  # More volumes of the pods.
+  # Extra volumes.
   extraVolumes: []
-  # Where the container has them.
+  # Extra volume mounts.
   extraVolumeMounts: []
-  # More containers of the pods, each with a security context and resources of its own.
+  # Sidecars, each with its own security context and resources.
   extraContainers: []
-  # How long a node may take to stop a pod, in seconds.
+  # Shutdown grace period.
   terminationGracePeriodSeconds: 60
-  # How long a pod must have been ready before the next one is replaced, in seconds.
+  # Time a pod must be ready before a rollout continues.
   minReadySeconds: 5
   persistence:
-    # Each volume's size, in Mi, Gi or Ti.
+    # Volume size, in Mi, Gi or Ti.
     size: 100Gi
-    # The volumes' storage class. Empty: the cluster's default.
+    # Storage class. Empty: the cluster default.
     storageClassName: ""
-    # The volumes' access modes.
+    # Volume access modes.
     accessModes:
       - ReadWriteOnce
-    # The claims' annotations. Used when they are made; later it is `kubectl annotate pvc`.
+    # Annotations for new claims. For existing ones, use `kubectl annotate pvc`.
     annotations: {}
   podDisruptionBudget:
-    # Whether pods are evicted one at a time only, and only while all others are ready.
+    # Allow one eviction at a time, while all other pods are ready.
     enabled: true
-  # What the container asks for and may use at most.
+  # Resource requests and limits.
   resources:
     requests:
       cpu: 100m
@@ -276,79 +271,77 @@ storage:
       memory: 1Gi
 
 gateway:
-  # How many gateways there are without autoscaling. With it, the values of gateway.autoscaling say how many.
+  # Number of gateways when autoscaling is off.
   replicas: 2
-  # More DNS names under which clients reach the gateway. Its certificates carry them. `localhost`, the Service's names and
-  # the hosts of ingress.hosts and gatewayApi.tlsRoute.hostnames are always in.
+  # Extra DNS names for gateway certificates. `localhost`, the Service and TLS passthrough hosts are always included.
   names: []
-  # How many bytes of chunks may be under way at a time, such as 96MiB. Empty: the program's default.
+  # Limit on chunk data in flight. Empty: 96MiB.
   inFlightBytes: ""
-  # Networks of proxies for HTTP before the gateway, such as 10.0.0.0/8. Their x-forwarded-for says where a request
-  # came from, which attempts to log in are counted by.
+  # Proxy networks, such as 10.0.0.0/8, whose `x-forwarded-for` is trusted for login rate limits.
   trustedProxies: []
-  # Origins of web pages that may call the gateway from a browser, by gRPC-Web, such as https://files.example.org. Empty: none may.
+  # Origins allowed to use gRPC-Web, such as https://files.example.org.
   webOrigins: []
   autoscaling:
-    # Whether the number of gateways follows their use of the processor.
+    # Scale on CPU usage.
     enabled: true
-    # The fewest gateways.
+    # Minimum gateways.
     minReplicas: 2
-    # The most gateways.
+    # Maximum gateways.
     maxReplicas: 6
-    # The average use of the processor that is aimed at, in percent of what the container asks for.
+    # Target CPU usage, relative to the request.
     targetCPUUtilizationPercentage: 75
   service:
-    # ClusterIP, NodePort or LoadBalancer.
+    # `ClusterIP`, `NodePort` or `LoadBalancer`.
     type: ClusterIP
-    # Annotations of the Service.
+    # Service annotations.
     annotations: {}
-    # The port on every node, with NodePort and LoadBalancer. 0: one that is free.
+    # Node port. 0: assigned automatically.
     nodePort: 0
-    # With LoadBalancer: its class. Empty: the cluster's default.
+    # Load balancer class.
     loadBalancerClass: ""
-    # With LoadBalancer: networks that may connect, each as address/bits.
+    # CIDR ranges allowed through the load balancer.
     loadBalancerSourceRanges: []
-    # With NodePort and LoadBalancer: Cluster, or Local, which keeps clients' addresses.
+    # `Cluster`, or `Local` to preserve client addresses.
     externalTrafficPolicy: Cluster
-  # The limit of a gateway's scratch volume, which has its certificate and the cluster's descriptor.
+  # Size limit of the volume for the certificate and descriptor.
   scratchSize: 64Mi
-  # Whether pods are kept apart: soft (if there is room), hard (one per node) or none.
+  # Spread pods across nodes: `soft` (preferred), `hard` (required) or `none`.
   antiAffinity: soft
-  # Labels of the pods.
+  # Pod labels.
   podLabels: {}
-  # Annotations of the pods.
+  # Pod annotations.
   podAnnotations: {}
-  # Which nodes the pods may run on.
+  # Node selector.
   nodeSelector: {}
-  # Taints the pods tolerate.
+  # Tolerations.
   tolerations: []
-  # Where else the pods may run or not, as a pod's `affinity`. It is added to what antiAffinity says.
+  # Affinity rules, added to the chart's own.
   affinity: {}
-  # How the pods are spread, as a pod's `topologySpreadConstraints`. Each takes the place of what antiAffinity says about its
-  # topology key. Without a labelSelector it counts the pods of this role.
+  # Spread constraints. Each replaces the chart's own for its topology key. `labelSelector` defaults to this role's
+  # pods.
   topologySpreadConstraints: []
-  # The pods' priority class. Empty: none.
+  # Priority class.
   priorityClassName: ""
-  # The pods' runtime class. Empty: the node's default.
+  # Runtime class.
   runtimeClassName: ""
-  # More environment variables of the container. Those that the chart sets are refused.
+  # Extra environment variables. Those the chart sets are rejected.
   extraEnv: []
-  # More volumes of the pods.
+  # Extra volumes.
   extraVolumes: []
-  # Where the container has them.
+  # Extra volume mounts.
   extraVolumeMounts: []
-  # More containers of the pods, each with a security context and resources of its own.
+  # Sidecars, each with its own security context and resources.
   extraContainers: []
-  # How long a node may take to stop a pod, in seconds.
+  # Shutdown grace period.
   terminationGracePeriodSeconds: 60
-  # How long a pod must have been ready before the next one is replaced, in seconds.
+  # Time a pod must be ready before a rollout continues.
   minReadySeconds: 5
   podDisruptionBudget:
-    # Whether evictions are limited. With a single gateway they are not, because no node could be drained otherwise.
+    # Create a disruption budget. Ignored for a single gateway.
     enabled: true
-    # How many gateways have to stay.
+    # Gateways that must stay available.
     minAvailable: 1
-  # What the container asks for and may use at most.
+  # Resource requests and limits.
   resources:
     requests:
       cpu: 200m
@@ -358,12 +351,12 @@ gateway:
       memory: 1Gi
 
 upgrade:
-  # Confirmations, as printed when an upgrade is rejected: pods that may be down, and bootstrap values that you have
-  # already changed in the cluster. Each entry applies to one upgrade and is ignored afterwards.
+  # Overrides printed by a rejected upgrade: pods that may be down, or bootstrap values you have already changed. Each
+  # applies once.
   confirmed: []
 
 secrets:
-  # What the container of the Job that makes the release's Secret asks for and may use at most.
+  # Resources of the hook Job.
   resources:
     requests:
       cpu: 25m
@@ -371,13 +364,13 @@ secrets:
     limits:
       cpu: 500m
       memory: 128Mi
-  # Which nodes the Job's pod and that of `helm test` may run on.
+  # Node selector for the hook and test Jobs.
   nodeSelector: {}
-  # Taints they tolerate.
+  # Tolerations for the hook and test Jobs.
   tolerations: []
 
 test:
-  # What the container of `helm test` asks for and may use at most.
+  # Resources of `helm test`.
   resources:
     requests:
       cpu: 50m
@@ -387,114 +380,114 @@ test:
       memory: 512Mi
 
 network:
-  # Families of the Services' addresses, IPv4 and IPv6. Empty: the cluster's default.
+  # Service IP families: `IPv4`, `IPv6`.
   ipFamilies: []
-  # SingleStack, PreferDualStack or RequireDualStack. Empty: the cluster's default.
+  # `SingleStack`, `PreferDualStack` or `RequireDualStack`.
   ipFamilyPolicy: ""
 
 networkPolicy:
-  # Whether the release's pods refuse all connections but those that the program needs.
+  # Deny all traffic that Coffer does not need.
   enabled: true
-  # Who may connect to the gateway, as NetworkPolicy peers. Empty: anybody. The release's own pods always may.
+  # Peers allowed to reach gateways, besides the release's pods. Empty: all.
   clients: []
-  # Who may ask for health and metrics, as NetworkPolicy peers. Empty: anybody. Probes come from the nodes.
+  # Peers allowed to read health and metrics. Probes come from the nodes. Empty: all.
   healthClients: []
   dns:
-    # Where name servers are, as NetworkPolicy peers. Empty: anywhere.
+    # DNS server peers. Empty: all.
     to: []
-    # Ports of the name servers' pods.
+    # DNS pod ports.
     ports:
       - 53
   apiServer:
-    # Where the cluster's API server is, as NetworkPolicy peers. Empty: anywhere. Only the Job that makes the Secret goes there.
+    # API server peers, for the hook Job. Empty: all.
     to: []
-    # Ports of the API server, both before and behind its Service. microk8s has 16443 behind it, minikube 8443.
+    # API server Service and target ports. MicroK8s uses 16443, minikube 8443.
     ports:
       - 443
       - 6443
   telemetry:
-    # Where the collector of otlpEndpoint is, as NetworkPolicy peers. Empty: anywhere, on the port that otlpEndpoint names.
+    # Collector peers, on the `otlpEndpoint` port. Empty: all.
     to: []
 
 ingress:
-  # Whether an Ingress leads to the gateway.
+  # Create an Ingress.
   enabled: false
-  # The class. Empty: the cluster's default.
+  # Ingress class.
   className: ""
-  # Annotations of the Ingress. What makes a controller pass TLS through, or speak gRPC over TLS to the gateway, goes here.
+  # Ingress annotations, such as for TLS passthrough.
   annotations: {}
-  # Host names. With passthrough the gateway's certificates carry them.
+  # Host names.
   hosts: []
   tls:
-    # passthrough: the client sees the gateway's certificate. reencrypt: it sees that of tls.secretName.
+    # `passthrough`, or `reencrypt` to terminate TLS at the Ingress.
     mode: passthrough
-    # With reencrypt: a Secret with the certificate for the hosts.
+    # Certificate Secret for `reencrypt`.
     secretName: ""
 
 gatewayApi:
   grpcRoute:
-    # Whether a GRPCRoute leads to the gateway. The Gateway ends TLS; see backendTls for the way from there on.
+    # Create a GRPCRoute (TLS termination). See `backendTls`.
     enabled: false
-    # Gateways the route belongs to.
+    # Parent Gateways.
     parentRefs: []
     # Host names.
     hostnames: []
-    # Annotations of the route.
+    # Route annotations.
     annotations: {}
   backendTls:
-    # A ConfigMap of yours with the trusted certificate under `ca.crt`, with which the Gateway checks the gateway's. Empty: no BackendTLSPolicy is made.
+    # ConfigMap with Coffer's CA in `ca.crt`. Empty: no BackendTLSPolicy.
     caConfigMap: ""
-    # The version of BackendTLSPolicy that the cluster has.
+    # BackendTLSPolicy API version.
     apiVersion: v1
   tlsRoute:
-    # Whether a TLSRoute leads to the gateway. TLS passes through it.
+    # Create a TLSRoute (TLS passthrough).
     enabled: false
-    # The version of TLSRoute that the cluster has.
+    # TLSRoute API version.
     apiVersion: v1alpha2
-    # Gateways the route belongs to.
+    # Parent Gateways.
     parentRefs: []
-    # Host names. The gateway's certificates carry them.
+    # Host names.
     hostnames: []
-    # Annotations of the route.
+    # Route annotations.
     annotations: {}
 
 monitoring:
-  # Whether pods carry the annotations prometheus.io/scrape, port and path.
+  # Add `prometheus.io` scrape annotations to pods.
   annotations: false
   podMonitor:
-    # Whether a PodMonitor of the Prometheus operator is made.
+    # Create a PodMonitor.
     enabled: false
-    # Labels by which the operator finds it.
+    # Labels that the Prometheus Operator selects.
     labels: {}
-    # How often metrics are read.
+    # Scrape interval.
     interval: 30s
-    # How long that may take.
+    # Scrape timeout.
     scrapeTimeout: 10s
-    # Changes of the targets' labels, as in a PodMonitor.
+    # Target relabelling rules.
     relabelings: []
-    # Changes of the metrics' labels, as in a PodMonitor.
+    # Metric relabelling rules.
     metricRelabelings: []
   serviceMonitor:
-    # Whether a ServiceMonitor of the Prometheus operator is made, for those that find no PodMonitors, and a Service for it.
+    # Create a ServiceMonitor and its Service instead.
     enabled: false
-    # Labels by which the operator finds it.
+    # Labels that the Prometheus Operator selects.
     labels: {}
-    # How often metrics are read.
+    # Scrape interval.
     interval: 30s
-    # How long that may take.
+    # Scrape timeout.
     scrapeTimeout: 10s
-    # Changes of the targets' labels, as in a ServiceMonitor.
+    # Target relabelling rules.
     relabelings: []
-    # Changes of the metrics' labels, as in a ServiceMonitor.
+    # Metric relabelling rules.
     metricRelabelings: []
   rules:
-    # Whether a PrometheusRule of the Prometheus operator is made, with the alerts of docs/runbooks.
+    # Create a PrometheusRule with the alerts.
     enabled: false
-    # Labels by which the operator finds it.
+    # Labels that the Prometheus Operator selects.
     labels: {}
   dashboards:
-    # Whether ConfigMaps with boards for Grafana are made.
+    # Create ConfigMaps with Grafana dashboards.
     enabled: false
-    # Labels by which Grafana's sidecar finds them.
+    # Labels that Grafana's sidecar selects.
     labels:
       grafana_dashboard: "1"

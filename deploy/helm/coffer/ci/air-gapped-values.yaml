@@ -1,4 +1,4 @@
-# Images come from a mirror, by digest, and secrets are brought along.
+# Pulls images from a mirror by digest, and uses existing Secrets.
 image:
   registry: mirror.example.org:5000/coffer
   digest: sha256:0123456789abcdef0123456789abcdef0123456789abcdef0123456789abcdef

@@ -1,4 +1,4 @@
-# The authority is an intermediate one that cert-manager issues; TLS passes through a Gateway.
+# An intermediate CA from cert-manager, and TLS passthrough with the Gateway API.
 authority:
   certManager:
     enabled: true

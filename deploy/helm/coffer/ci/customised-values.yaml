@@ -1,4 +1,4 @@
-# What a company adds of its own: where pods run, its certificates and variables, and a Prometheus operator that reads Services.
+# Site customisation: pod placement, extra certificates and variables, and a ServiceMonitor.
 securityContext:
   runAsUser: 10001
   fsGroupChangePolicy: Always

@@ -1,4 +1,4 @@
-# A cluster with IPv6 only; a Gateway ends TLS and speaks TLS to the gateway.
+# An IPv6-only cluster behind a Gateway that terminates TLS and re-encrypts.
 network:
   ipFamilies: [IPv6]
   ipFamilyPolicy: SingleStack

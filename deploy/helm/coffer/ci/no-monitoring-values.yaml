@@ -1,4 +1,4 @@
-# No traces, no annotations for Prometheus; health and metrics only for the nodes of one network. An Ingress ends TLS.
+# No tracing or scrape annotations; only one network can reach health and metrics. An Ingress terminates TLS.
 monitoring:
   annotations: false
   podMonitor:

@@ -1,5 +1,4 @@
-# OpenShift: its default policy gives each namespace a user and a group of its own, and refuses others. The name servers' pods
-# listen at 5353.
+# OpenShift assigns each namespace its own user and group IDs and rejects others. Its DNS pods listen on port 5353.
 securityContext:
   runAsUser: ""
   runAsGroup: ""

@@ -1,4 +1,4 @@
-# A cluster on one node: one member, one gateway, and nothing kept apart.
+# A cluster on one node: one member, one gateway and no anti-affinity.
 # Two storage nodes: two copies of every chunk.
 metadata:
   members: 1

@@ -1,4 +1,4 @@
-# Two storage nodes in each of three zones; a network load balancer leads to the gateway.
+# Two storage nodes in each of three zones; gateways are behind a network load balancer.
 metadata:
   members: 5
   antiAffinity: hard

@@ -7,10 +7,10 @@
 {{- $full = ternary .Release.Name (printf "%s-%s" .Release.Name $name) (contains $name .Release.Name) -}}
 {{- end -}}
 {{- if gt (len $full) 40 -}}
-{{- fail (printf "the name %q is longer than 40 characters, and names of pods begin with it: set fullnameOverride" $full) -}}
+{{- fail (printf "the name prefix %q is longer than 40 characters: set a shorter fullnameOverride" $full) -}}
 {{- end -}}
 {{- if not (regexMatch "^[a-z]([-a-z0-9]*[a-z0-9])?$" $full) -}}
-{{- fail (printf "the name %q cannot begin the name of a Service, which has a-z, 0-9 and '-' and begins with a letter: set fullnameOverride" $full) -}}
+{{- fail (printf "the name prefix %q must start with a letter, end with a letter or digit, and contain only a-z, 0-9 and '-': set fullnameOverride" $full) -}}
 {{- end -}}
 {{- $full -}}
 {{- end -}}
@@ -23,7 +23,7 @@ app.kubernetes.io/instance: {{ $.Release.Name }}
 app.kubernetes.io/component: {{ index . 1 }}
 {{- end -}}
 
-{{/* What all pods of the release have, and no others. */}}
+{{/* Selects exactly the pods of this release. */}}
 {{- define "coffer.releaseSelector" -}}
 app.kubernetes.io/name: {{ default .Chart.Name .Values.nameOverride }}
 app.kubernetes.io/instance: {{ .Release.Name }}
@@ -50,8 +50,8 @@ labels:
   {{- include "coffer.labels" (list $ (index . 1)) | nindent 2 }}
 {{- end -}}
 
-{{/* Labels and annotations of a pod's template: nothing that changes with the chart's version alone, which would replace all
-     pods. Takes (list . component), and labels more as a third. */}}
+{{/* Labels and annotations of a pod template. They omit the chart version, because changing it would replace all pods.
+     Takes (list . component), with extra labels as an optional third item. */}}
 {{- define "coffer.podMetadata" -}}
 {{- $ := index . 0 -}}
 {{- $component := index . 1 -}}
@@ -83,7 +83,7 @@ annotations:
 {{- $sets := list -}}
 {{- if $zones -}}
 {{- if mod $replicas (len $zones) -}}
-{{- fail (printf "storage.replicas is %d, which storage.zones, of which there are %d, cannot share evenly: make it a multiple" $replicas (len $zones)) -}}
+{{- fail (printf "storage.replicas (%d) must be a multiple of the number of storage.zones (%d)" $replicas (len $zones)) -}}
 {{- end -}}
 {{- range $zone := $zones -}}
 {{- $name := printf "%s-storage-%s" (include "coffer.fullname" $) $zone -}}
@@ -94,12 +94,12 @@ annotations:
 {{- end -}}
 {{- range $zone := .Values.storage.updateZones -}}
 {{- if not (has $zone $zones) -}}
-{{- fail (printf "storage.updateZones names %q, which is not one of storage.zones" $zone) -}}
+{{- fail (printf "storage.updateZones contains %q, which is not in storage.zones" $zone) -}}
 {{- end -}}
 {{- end -}}
 {{- else -}}
 {{- if .Values.storage.updateZones -}}
-{{- fail "storage.updateZones is for clusters with storage.zones" -}}
+{{- fail "storage.updateZones requires storage.zones" -}}
 {{- end -}}
 {{- $sets = list (dict "suffix" "" "zone" "" "replicas" $replicas) -}}
 {{- end -}}
@@ -131,7 +131,7 @@ annotations:
 {{- if .Values.storage.capacity -}}
 {{- $capacity := include "coffer.bytes" .Values.storage.capacity | int64 -}}
 {{- if gt $capacity $size -}}
-{{- fail (printf "storage.capacity is %s, more than storage.persistence.size, which is %s" .Values.storage.capacity .Values.storage.persistence.size) -}}
+{{- fail (printf "storage.capacity (%s) must not exceed storage.persistence.size (%s)" .Values.storage.capacity .Values.storage.persistence.size) -}}
 {{- end -}}
 {{- $capacity -}}
 {{- else -}}
@@ -157,7 +157,7 @@ annotations:
 {{- end -}}
 {{- end -}}
 
-{{/* What every pod trusts, as a source of a projected volume. */}}
+{{/* The trusted CA, as a projected volume source. */}}
 {{- define "coffer.trustSource" -}}
 - secret:
     name: {{ include "coffer.authoritySecret" . }}
@@ -191,7 +191,7 @@ annotations:
 {{- $name := $image.repository -}}
 {{- with $image.registry }}{{ $name = printf "%s/%s" . $name }}{{ end -}}
 {{- $tag := $image.tag | default .Chart.AppVersion -}}
-{{- if eq $tag "latest" }}{{ fail "image.tag: latest is not a version" }}{{ end -}}
+{{- if eq $tag "latest" }}{{ fail "image.tag must be a specific version, not latest" }}{{ end -}}
 {{- if $image.digest -}}
 {{ $name }}:{{ $tag }}@{{ $image.digest }}
 {{- else -}}
@@ -199,9 +199,9 @@ annotations:
 {{- end -}}
 {{- end -}}
 
-{{/* The security context of a pod. What is empty is left to the cluster. */}}
+{{/* The pod security context. Empty values are left to the cluster. */}}
 {{- define "coffer.securityContext" -}}
-{{- /* `helm upgrade --reuse-values` has the defaults of the former chart, which may be one without these values. */ -}}
+{{- /* `helm upgrade --reuse-values` uses the previous chart's defaults, which may lack these values. */ -}}
 {{- $usual := dict "runAsUser" 65532 "runAsGroup" 65532 "runAsNonRoot" true "fsGroup" 65532 "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") -}}
 {{- range $key, $value := .Values.securityContext | default $usual }}
 {{- if ne (toString $value) "" }}
@@ -238,7 +238,7 @@ imagePullSecrets:
 {{- end }}
 {{- end -}}
 
-{{/* Where the pods of a component go, and how they end. */}}
+{{/* Scheduling and termination settings of a component. */}}
 {{- define "coffer.scheduling" -}}
 {{- $ := index . 0 -}}
 {{- $component := index . 1 -}}
@@ -260,7 +260,7 @@ tolerations:
 {{- end }}
 {{- end -}}
 
-{{/* Keeps the pods of a component apart, and adds what the values say about their places. Takes (list . component zone). */}}
+{{/* Spreads a component's pods and merges in the user's placement rules. Takes (list . component zone). */}}
 {{- define "coffer.spread" -}}
 {{- $ := index . 0 -}}
 {{- $component := index . 1 -}}
@@ -272,7 +272,7 @@ tolerations:
 {{- $preferred := "preferredDuringSchedulingIgnoredDuringExecution" -}}
 {{- $affinity := $values.affinity | default dict | deepCopy -}}
 {{- if $zone -}}
-{{- /* One of the terms has to hold, so each of them names the zone. */ -}}
+{{- /* Terms are ORed, so each one must require the zone. */ -}}
 {{- $inZone := dict "key" "topology.kubernetes.io/zone" "operator" "In" "values" (list $zone) -}}
 {{- $node := $affinity.nodeAffinity | default dict -}}
 {{- $terms := list -}}
@@ -297,7 +297,7 @@ tolerations:
 affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- /* Kubernetes takes one constraint for each topology key, so one of the values replaces that of the chart. */ -}}
+{{- /* Kubernetes allows one constraint per topology key, so the user's replaces the chart's. */ -}}
 {{- $constraints := list -}}
 {{- $keys := list -}}
 {{- range $values.topologySpreadConstraints -}}
@@ -317,21 +317,21 @@ topologySpreadConstraints:
 {{- end }}
 {{- end -}}
 
-{{/* What a container asks for and may use at most. Takes (list . component). Kubernetes would refuse more than the limit only
-     when half of the release is made. */}}
+{{/* Resource requests and limits. Takes (list . component). Validated here, because Kubernetes would reject a request above
+     the limit only after part of the release is installed. */}}
 {{- define "coffer.resources" -}}
 {{- $component := index . 1 -}}
 {{- $resources := (index (index . 0).Values $component).resources -}}
 {{- range $what, $asked := $resources.requests -}}
 {{- $most := get $resources.limits $what -}}
 {{- if and $most (gt (include "coffer.amount" $asked | float64) (include "coffer.amount" $most | float64)) -}}
-{{- fail (printf "%s.resources.requests.%s is %v, more than %s.resources.limits.%s, which is %v" $component $what $asked $component $what $most) -}}
+{{- fail (printf "%s.resources.requests.%s is %v, which exceeds %s.resources.limits.%s (%v): lower the request or raise the limit" $component $what $asked $component $what $most) -}}
 {{- end -}}
 {{- end -}}
 {{- toYaml $resources -}}
 {{- end -}}
 
-{{/* A quantity of processor or memory as a number. */}}
+{{/* Converts a CPU or memory quantity to a number. */}}
 {{- define "coffer.amount" -}}
 {{- $quantity := toString . -}}
 {{- if hasSuffix "i" $quantity -}}
@@ -343,7 +343,7 @@ topologySpreadConstraints:
 {{- end -}}
 {{- end -}}
 
-{{/* Liveness is this process, readiness is this pod; neither depends on the cluster. */}}
+{{/* Liveness checks the process, and readiness checks whether the pod can serve requests. */}}
 {{- define "coffer.probes" -}}
 startupProbe:
   grpc:
@@ -367,7 +367,7 @@ readinessProbe:
   failureThreshold: 5
 {{- end -}}
 
-{{/* `warning` is what many programs call it. */}}
+{{/* Accepts `warning` as an alias for `warn`. */}}
 {{- define "coffer.logLevel" -}}
 {{ ternary "warn" .Values.logLevel (eq .Values.logLevel "warning") | quote }}
 {{- end -}}
@@ -381,7 +381,7 @@ readinessProbe:
 {{- end }}
 {{- end -}}
 
-{{/* A pod's own name, and what follows from it. Takes (list . service port). */}}
+{{/* The pod's name and the addresses derived from it. Takes (list . service port). */}}
 {{- define "coffer.podEnv" -}}
 {{- $ := index . 0 -}}
 {{- $name := printf "$(POD_NAME).%s.%s.svc" (index . 1) $.Release.Namespace -}}
@@ -395,7 +395,7 @@ readinessProbe:
   value: {{ printf "%s:%d" $name (int (index . 2)) | quote }}
 {{- end -}}
 
-{{/* The volume of a StatefulSet's pod. Its labels never change, because Kubernetes would refuse that. */}}
+{{/* The volume of a StatefulSet's pod. Its labels must not change, because claim templates are immutable. */}}
 {{- define "coffer.volumeClaim" -}}
 {{- $ := index . 0 -}}
 {{- $component := index . 1 -}}
@@ -432,7 +432,7 @@ ipFamilies:
 {{- end }}
 {{- end -}}
 
-{{/* What PodMonitor and ServiceMonitor have in common. Takes (list . monitor). */}}
+{{/* Metadata shared by PodMonitor and ServiceMonitor. Takes (list . monitor). */}}
 {{- define "coffer.monitorMetadata" -}}
 {{- $ := index . 0 -}}
 {{- include "coffer.metadata" (list $ "monitoring" "") }}

@@ -1,7 +1,7 @@
-{{/* What the release is, for the Job that looks before anything is changed (crates/operator/src/release.rs). */}}
+{{/* Describes the release to the hook Job that checks installs and upgrades (crates/operator/src/release.rs). */}}
 
-{{/* Values that are used when the cluster is founded, and not later: what each is, and how the same is changed in a cluster that
-     runs. The Job refuses a change of them. They stand on the authority's StatefulSet, from where it knows the former ones. */}}
+{{/* Values that apply only at bootstrap, each with instructions for a running cluster. The hook Job rejects changes to them.
+     It reads the previous values from an annotation on the authority's StatefulSet. */}}
 {{- define "coffer.founding" -}}
 {{- $authority := .Values.authority -}}
 {{- $registration := ternary "open" "invited" $authority.openRegistration -}}
@@ -16,26 +16,26 @@
     "instead" (printf "Run `coffer join policy %s --admin coffer-admin`" $policy))
   "administrator.existingSecret" (dict
     "value" .Values.administrator.existingSecret
-    "instead" "Administrators come and go with `coffer admin add` and `coffer admin remove`. The Secret has to have the key of one of them")
+    "instead" "Change administrators with `coffer admin add` and `coffer admin remove`. The Secret must hold the key of a current administrator")
   "authority.existingSecret" (dict
     "value" $authority.existingSecret
-    "instead" "Go over to another authority step by step, or its certificates are not trusted: docs/operations.md, \"Another certificate authority\"")
+    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/operations.md, \"Another certificate authority\"")
   "authority.certManager.enabled" (dict
     "value" (toString $authority.certManager.enabled)
-    "instead" "Go over to another authority step by step, or its certificates are not trusted: docs/operations.md, \"Another certificate authority\"")
+    "instead" "Certificates from a new CA are not trusted until you rotate the CA: see docs/operations.md, \"Another certificate authority\"")
   "ports.raft" (dict
     "value" (toString (int .Values.ports.raft))
-    "instead" "Members know each other by their addresses, with this port: leave it as it was")
+    "instead" "The port is part of each member's address and cannot be changed: restore the previous value")
   "storage.weight" (dict
     "value" (toString $weight)
     "instead" (printf "Run `coffer node set ID --weight %d --admin coffer-admin` for each storage node, then `coffer layout apply --admin coffer-admin`" $weight))
 -}}
-{{- /* A StatefulSet keeps the claims it was made with. In words that upgrade.confirmed takes. */ -}}
+{{- /* Claim templates are immutable. The value is reduced to characters that upgrade.confirmed accepts. */ -}}
 {{- range $component := tuple "authority" "metadata" "storage" -}}
 {{- $annotations := (index $.Values $component).persistence.annotations -}}
 {{- $founding = set $founding (printf "%s.persistence.annotations" $component) (dict
   "value" (empty $annotations | ternary "" (regexReplaceAll "[^A-Za-z0-9.]+" (toJson $annotations) "-" | trimAll "-" | trunc 200))
-  "instead" "Annotate the claims with `kubectl annotate pvc`, and for later ones have the StatefulSet made anew: docs/kubernetes.md, \"Larger volumes\"") -}}
+  "instead" "Update existing claims with `kubectl annotate pvc`, and recreate the StatefulSet for future ones: see docs/kubernetes.md, \"Larger volumes\"") -}}
 {{- end -}}
 {{- toJson $founding -}}
 {{- end -}}
@@ -71,7 +71,7 @@
   | toJson -}}
 {{- end -}}
 
-{{/* What the next release will know of this one. */}}
+{{/* Annotations that the next upgrade compares against. */}}
 {{- define "coffer.release.note" -}}
 {{- $values := dict -}}
 {{- range $name, $known := include "coffer.founding" . | fromJson -}}

@@ -1,9 +1,9 @@
 {{- if and .Values.authority.existingSecret .Values.authority.certManager.enabled }}
-{{- fail "authority.existingSecret and authority.certManager.enabled are two ways to name one authority: choose one" }}
+{{- fail "authority.existingSecret and authority.certManager.enabled are mutually exclusive: set only one" }}
 {{- end }}
 {{- $certManager := .Values.authority.certManager }}
 {{- if le (trimSuffix "h" $certManager.duration | int) (trimSuffix "h" $certManager.renewBefore | int) }}
-{{- fail "authority.certManager.renewBefore is not shorter than authority.certManager.duration" }}
+{{- fail "authority.certManager.renewBefore must be shorter than authority.certManager.duration" }}
 {{- end }}
 {{- $full := include "coffer.fullname" . }}
 apiVersion: apps/v1
@@ -90,7 +90,7 @@ spec:
                       path: authority/ca.key
                     {{- end }}
               {{- include "coffer.joinTokenSource" . | nindent 14 }}
-              # Needed until the cluster is founded. It may be taken away afterwards.
+              # Needed only for bootstrap. It can be removed afterwards.
               - secret:
                   name: {{ include "coffer.administratorSecret" . }}
                   optional: true
@@ -123,7 +123,7 @@ spec:
     encoding: PKCS8
     rotationPolicy: Always
   issuerRef:
-    name: {{ required "authority.certManager.issuerRef.name has to name an issuer of authorities" $certManager.issuerRef.name | quote }}
+    name: {{ required "authority.certManager.issuerRef.name is required: set it to an issuer of CA certificates" $certManager.issuerRef.name | quote }}
     kind: {{ $certManager.issuerRef.kind }}
     group: {{ $certManager.issuerRef.group }}
 {{- end }}

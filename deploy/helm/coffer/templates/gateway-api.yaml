@@ -1,7 +1,7 @@
 {{- $name := printf "%s-gateway" (include "coffer.fullname" .) }}
 {{- with .Values.gatewayApi.grpcRoute }}
 {{- if .enabled }}
-{{- if not .parentRefs }}{{ fail "gatewayApi.grpcRoute.parentRefs has to name a Gateway" }}{{ end }}
+{{- if not .parentRefs }}{{ fail "gatewayApi.grpcRoute.parentRefs must list at least one Gateway" }}{{ end }}
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: GRPCRoute
@@ -46,8 +46,8 @@ spec:
 {{- end }}
 {{- with .Values.gatewayApi.tlsRoute }}
 {{- if .enabled }}
-{{- if not .parentRefs }}{{ fail "gatewayApi.tlsRoute.parentRefs has to name a Gateway" }}{{ end }}
-{{- if not .hostnames }}{{ fail "gatewayApi.tlsRoute.hostnames has to name at least one host: it is by the name that TLS is passed through" }}{{ end }}
+{{- if not .parentRefs }}{{ fail "gatewayApi.tlsRoute.parentRefs must list at least one Gateway" }}{{ end }}
+{{- if not .hostnames }}{{ fail "gatewayApi.tlsRoute.hostnames must list at least one host, because TLS passthrough routes by host name" }}{{ end }}
 ---
 apiVersion: gateway.networking.k8s.io/{{ .apiVersion }}
 kind: TLSRoute

@@ -1,6 +1,6 @@
 {{- $gateway := .Values.gateway }}
 {{- if and $gateway.autoscaling.enabled (ne (int $gateway.replicas) 2) }}
-{{- fail "gateway.replicas is for clusters without autoscaling: set gateway.autoscaling.minReplicas, or gateway.autoscaling.enabled=false" }}
+{{- fail "gateway.replicas has no effect with autoscaling: set gateway.autoscaling.minReplicas, or gateway.autoscaling.enabled=false" }}
 {{- end }}
 apiVersion: apps/v1
 kind: Deployment
@@ -38,7 +38,7 @@ spec:
             - /etc/coffer/enrol.toml
             - --log-json
           env:
-            # For commands that people run in the pod: kubectl exec … -- coffer status
+            # Defaults for commands run in the pod: kubectl exec … -- coffer status
             - name: HOME
               value: /data
             - name: COFFER_SERVER
@@ -57,7 +57,7 @@ spec:
               containerPort: {{ int .Values.ports.health }}
               protocol: TCP
           {{- include "coffer.probes" . | nindent 10 }}
-          # Nodes forget the address of a pod that stops a moment later than it is told to. Until then it goes on serving.
+          # Keep serving until every node has removed this pod from the Service's endpoints.
           lifecycle:
             preStop:
               sleep:
@@ -92,7 +92,7 @@ spec:
         {{- end }}
 {{- if $gateway.autoscaling.enabled }}
 {{- if gt (int $gateway.autoscaling.minReplicas) (int $gateway.autoscaling.maxReplicas) }}
-{{- fail "gateway.autoscaling.minReplicas is more than gateway.autoscaling.maxReplicas" }}
+{{- fail "gateway.autoscaling.minReplicas must not exceed gateway.autoscaling.maxReplicas" }}
 {{- end }}
 ---
 apiVersion: autoscaling/v2

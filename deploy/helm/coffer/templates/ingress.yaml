@@ -1,6 +1,6 @@
 {{- if .Values.ingress.enabled }}
 {{- $ingress := .Values.ingress }}
-{{- if not $ingress.hosts }}{{ fail "ingress.hosts has to name at least one host" }}{{ end }}
+{{- if not $ingress.hosts }}{{ fail "ingress.hosts must list at least one host" }}{{ end }}
 {{- $nginx := dict "passthrough" (dict "nginx.ingress.kubernetes.io/ssl-passthrough" "true") "reencrypt" (dict "nginx.ingress.kubernetes.io/backend-protocol" "GRPCS") }}
 {{- $annotations := $ingress.annotations }}
 {{- if eq $ingress.className "nginx" }}
@@ -20,7 +20,7 @@ spec:
   {{- end }}
   {{- if eq $ingress.tls.mode "reencrypt" }}
   tls:
-    - secretName: {{ required "ingress.tls.secretName has to name a Secret with the hosts' certificate when ingress.tls.mode is reencrypt" $ingress.tls.secretName | quote }}
+    - secretName: {{ required "ingress.tls.secretName is required when ingress.tls.mode is reencrypt: set it to a Secret with the hosts' certificate" $ingress.tls.secretName | quote }}
       hosts:
         {{- toYaml $ingress.hosts | nindent 8 }}
   {{- end }}

@@ -1,7 +1,7 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $policy := .Values.networkPolicy }}
 {{- $ports := .Values.ports }}
-{{- /* Who serves what, and who calls it: rules for both ends come from here, the ports are those of the Services. */}}
+{{- /* Each server and its callers. Both ingress and egress rules derive from this table; the ports match the Services. */}}
 {{- $flows := list
   (dict "server" "gateway" "port" $ports.grpc "callers" (list "gateway" "authority" "test" "secrets"))
   (dict "server" "metadata" "port" $ports.raft "callers" (list "metadata" "storage" "gateway" "authority"))

@@ -3,7 +3,7 @@
 {{- if $budget.enabled }}
 {{- $unavailable := int (get $budget "maxUnavailable" | default 1) }}
 {{- if and (eq $component "metadata") (gt $unavailable (max 1 (div (int $.Values.metadata.members) 2))) }}
-{{- fail (printf "metadata.podDisruptionBudget.maxUnavailable is %d, which leaves no majority of %d members" $unavailable (int $.Values.metadata.members)) }}
+{{- fail (printf "metadata.podDisruptionBudget.maxUnavailable (%d) would leave no majority of the %d members: lower it" $unavailable (int $.Values.metadata.members)) }}
 {{- end }}
 ---
 apiVersion: policy/v1
@@ -22,7 +22,7 @@ spec:
 {{- $fewest := int (ternary $gateway.autoscaling.minReplicas $gateway.replicas $gateway.autoscaling.enabled) }}
 {{- if and $gateway.podDisruptionBudget.enabled (gt $fewest 1) }}
 {{- if ge (int $gateway.podDisruptionBudget.minAvailable) $fewest }}
-{{- fail (printf "gateway.podDisruptionBudget.minAvailable is %d of %d gateways, so that no node could be drained" (int $gateway.podDisruptionBudget.minAvailable) $fewest) }}
+{{- fail (printf "gateway.podDisruptionBudget.minAvailable (%d) must be less than the number of gateways (%d), or nodes cannot be drained" (int $gateway.podDisruptionBudget.minAvailable) $fewest) }}
 {{- end }}
 ---
 apiVersion: policy/v1

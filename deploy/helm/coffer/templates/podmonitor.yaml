@@ -1,7 +1,7 @@
 {{- $monitoring := .Values.monitoring }}
 {{- if $monitoring.podMonitor.enabled }}
 {{- if ($monitoring.serviceMonitor).enabled }}
-{{- fail "monitoring.podMonitor.enabled and monitoring.serviceMonitor.enabled would have everything read twice: choose one" }}
+{{- fail "monitoring.podMonitor.enabled and monitoring.serviceMonitor.enabled would scrape every pod twice: set only one" }}
 {{- end }}
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor

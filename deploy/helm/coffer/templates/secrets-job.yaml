@@ -1,5 +1,5 @@
-{{- /* Looks before anything is changed whether that takes a cluster or its data away, and makes the release's Secret unless it
-exists. It belongs to no release and outlives this one. */}}
+{{- /* A hook that rejects installs and upgrades that would break the cluster or lose data, and creates the Secret if it is
+missing. Helm does not manage that Secret, so it survives an uninstall. */}}
 {{- $name := printf "%s-secrets" (include "coffer.fullname" .) }}
 {{- $hook := `helm.sh/hook: pre-install,pre-upgrade
 helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded` }}
@@ -30,7 +30,7 @@ rules:
     resources: [secrets]
     resourceNames: [{{ include "coffer.secret" . | quote }}]
     verbs: [get]
-  # What is there of an earlier release.
+  # To inspect the objects of an earlier release.
   - apiGroups: [""]
     resources: [persistentvolumeclaims, pods]
     verbs: [list]
@@ -100,12 +100,12 @@ metadata:
   {{- include "coffer.metadata" (list . "secrets" "") | nindent 2 }}
   annotations:
     {{- $hook | nindent 4 }}
-    # Helm from 3.18 on shows why it is refused. Others leave it to `kubectl logs`.
+    # Helm 3.18 and later prints the reason for a failure. With older versions, use `kubectl logs`.
     helm.sh/hook-output-log-policy: hook-failed
     helm.sh/hook-weight: "-10"
 spec:
   backoffLimit: 4
-  # A refusal stays one: values are wrong (17), or the command line (2).
+  # Do not retry after invalid values (exit code 17) or a usage error (2).
   podFailurePolicy:
     rules:
       - action: FailJob
@@ -172,7 +172,7 @@ spec:
             sources:
               {{- include "coffer.trustSource" . | nindent 14 }}
                   optional: true
-        # The same files as those of an automatic mount, with a token that is good for ten minutes only.
+        # The same files as the automatic mount, but with a token that expires after ten minutes.
         - name: token
           projected:
             defaultMode: 0440

@@ -1,10 +1,10 @@
 {{- $monitor := .Values.monitoring.serviceMonitor }}
 {{- if ($monitor).enabled }}
-{{- /* As with a PodMonitor, the namespace is in the job: boards and alerts take each job for a cluster. */}}
+{{- /* As with a PodMonitor, the job label includes the namespace: dashboards and alerts treat each job as one cluster. */}}
 {{- $job := dict "sourceLabels" (list "__meta_kubernetes_namespace" "__meta_kubernetes_service_name") "separator" "/" "targetLabel" "job" }}
 {{- $monitor = set (deepCopy $monitor) "relabelings" (prepend ($monitor.relabelings | default list) $job) }}
-# One Service for the pods of all roles, which are one job then. It is none of the ways in, so that what leads to the gateway does
-# not lead to metrics.
+# One Service covers all roles, so that they form one job. It is separate from the gateway Service, so that exposing the
+# gateway does not expose metrics.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
   type: ClusterIP
   clusterIP: None
   {{- include "coffer.ipFamilies" . | trim | nindent 2 }}
-  # Also pods that are not ready are to be read.
+  # Scrape unready pods too.
   publishNotReadyAddresses: true
   selector:
     {{- include "coffer.releaseSelector" . | nindent 4 }}

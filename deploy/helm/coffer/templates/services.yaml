@@ -1,13 +1,13 @@
 {{- range $port := tuple "grpc" "raft" "chunks" "authority" "direct" }}
 {{- if eq (int (get $.Values.ports $port)) (int $.Values.ports.health) }}
-{{- fail (printf "ports.%s and ports.health are the same" $port) }}
+{{- fail (printf "ports.%s and ports.health must differ" $port) }}
 {{- end }}
 {{- end }}
 {{- if and .Values.storage.direct.enabled (eq (int .Values.ports.direct) (int .Values.ports.chunks)) }}
-{{- fail "ports.direct and ports.chunks are the same" }}
+{{- fail "ports.direct and ports.chunks must differ" }}
 {{- end }}
 {{- if and (eq .Values.network.ipFamilyPolicy "SingleStack") (gt (len .Values.network.ipFamilies) 1) }}
-{{- fail "network.ipFamilies names two families, and network.ipFamilyPolicy is SingleStack" }}
+{{- fail "network.ipFamilies lists two families, but network.ipFamilyPolicy is SingleStack: list one, or use a dual-stack policy" }}
 {{- end }}
 {{- $ports := .Values.ports }}
 {{- $service := .Values.gateway.service }}

@@ -12,7 +12,7 @@ spec:
   updateStrategy:
     type: RollingUpdate
     {{- if and $set.zone (not (has $set.zone $.Values.storage.updateZones)) }}
-    # The StatefulSets of several zones do not wait for each other: this one waits until storage.updateZones names its zone.
+    # StatefulSets roll out independently, so hold this one back until storage.updateZones lists its zone.
     rollingUpdate:
       partition: {{ int $set.replicas }}
     {{- end }}
@@ -52,7 +52,7 @@ spec:
             - name: COFFER_STORAGE__CLIENTS__ADVERTISE
               value: {{ printf "$(POD_NAME).%s.%s.svc:%d" $service $.Release.Namespace (int $.Values.ports.direct) | quote }}
             {{- end }}
-            # A new pod beside silent ones takes none of their places.
+            # A pod may replace only the node with its own address, never another unreachable one.
             - name: COFFER_STORAGE__REPLACES
               value: {{ printf "$(POD_NAME).%s.%s.svc:%d" $service $.Release.Namespace (int $.Values.ports.chunks) | quote }}
             {{- with $set.zone }}
