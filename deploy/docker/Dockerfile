@@ -1,5 +1,5 @@
-# Builds Coffer from source, anywhere:  docker build -f deploy/docker/Dockerfile -t coffer .
-# Where the program is built already, `make image` packs it without pulling anything.
+# Builds Coffer from source:  docker build -f deploy/docker/Dockerfile -t coffer .
+# To package a locally built binary without pulling a base image, use `make image`.
 ARG RUST=1.95-bookworm
 FROM docker.io/library/rust:${RUST} AS build
 RUN apt-get update \
@@ -8,7 +8,7 @@ RUN apt-get update \
 WORKDIR /coffer
 COPY . .
 ENV COFFER_CACHE=/cache
-# RocksDB's C++ takes most of the time, and changes least.
+# Cache RocksDB: it dominates the build time and rarely changes.
 RUN --mount=type=cache,target=/cache scripts/setup build \
  && cargo build --profile dist --locked -p coffer \
  && deploy/docker/make-image target/dist/coffer /image --root
@@ -18,6 +18,6 @@ COPY --from=build /image /
 USER 10001:10001
 ENV PATH=/usr/local/bin
 LABEL org.opencontainers.image.title="coffer" \
-      org.opencontainers.image.description="Encrypted distributed storage that people run themselves" \
+      org.opencontainers.image.description="Self-hosted, encrypted and versioned file storage for teams" \
       org.opencontainers.image.licenses="Apache-2.0"
 ENTRYPOINT ["/usr/local/bin/coffer"]

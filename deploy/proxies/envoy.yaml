@@ -1,4 +1,4 @@
-# Envoy in front of the gateways. docs/proxies.md says what each part is for.
+# Envoy as a reverse proxy for the gateways. See docs/proxies.md for the settings.
 static_resources:
   listeners:
     - name: coffer

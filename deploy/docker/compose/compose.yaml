@@ -1,10 +1,10 @@
-# A cluster of three machines' worth of servers on one host: any one of the "machines" may be stopped.
+# Simulates a three-machine cluster on one host. It keeps working if you stop any one "machine".
 #   make image && docker load -i target/image/coffer.tar
 #   docker-compose -p coffer -f deploy/docker/compose/compose.yaml up -d
-# docs/operations.md, "With compose", has the rest. The gateways listen at ports 7420, 7430 and 7440, of this host only
-# unless COFFER_BIND names another address and COFFER_NAMES the host's names.
+# See "With compose" in docs/operations.md. The gateways listen on localhost, ports 7420, 7430 and 7440. For remote access,
+# set COFFER_BIND to the listen address and COFFER_NAMES to the host's DNS names.
 #
-# The volume `secrets` has all secrets, and no server. Each server has copies of those it needs, and no others.
+# The `secrets` volume holds all secrets. No server mounts it; each gets copies of only the secrets it needs.
 version: "3.8"
 x-server: &server
   image: ${COFFER_IMAGE:-localhost/coffer:0.1.0}
@@ -14,7 +14,7 @@ x-server: &server
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
   stop_grace_period: 40s
-  # Of each container; audit lines are among them.
+  # Log limits per container. The logs include audit events.
   logging: {driver: json-file, options: {max-size: 10m, max-file: "5"}}
 x-copy: &copy
   <<: *server
@@ -32,19 +32,19 @@ x-gateway: &gateway
   <<: *server
   depends_on: [process-secrets]
   command: [gateway, --config, /etc/coffer/gateway.toml, --enrol, /etc/coffer/enrol.toml, --log-json]
-# For commands that people run in a gateway's container: docker exec coffer_one-gateway_1 coffer status
+# Defaults for commands run in a gateway container: docker exec coffer_one-gateway_1 coffer status
 x-user: &user
   HOME: /data
   COFFER_SERVER: localhost:7420
   COFFER_CA: /etc/coffer/secret/cluster/ca.pem
 services:
-  # Makes the secrets at the first start, ends, and does nothing later.
+  # Generates the secrets on the first start and exits. Later starts leave them unchanged.
   secrets:
     <<: *server
     restart: on-failure
     command: [cluster-secrets, --dir, /data/cluster]
     volumes: ["secrets:/data"]
-  # These repeat it at each start, so that a new certificate authority gets to everybody.
+  # These copy the secrets on every start, so that a new CA reaches all servers.
   authority-secrets:
     <<: *copy
     command: [cluster-secrets, --dir, /data/cluster, --copy-of, /etc/coffer/secret/cluster, --only, "ca.pem,ca.key,join-token,administrator/identity"]
