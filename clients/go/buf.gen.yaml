@@ -1,4 +1,4 @@
-# Messages and stubs from the definition of the API, as a package of this module.
+# Generates the gRPC stubs as a package of this module.
 version: v2
 managed:
   enabled: true

@@ -13,13 +13,13 @@ import (
 )
 
 const (
-	// messageBytesMax is content of 4 MiB and what stands around it; gRPC's own limit is 4 MiB in all.
+	// messageBytesMax allows 4 MiB of content plus overhead; gRPC's default limit is 4 MiB in total.
 	messageBytesMax = 6 << 20
-	// callTimeout bounds a call with all its repeats, unless the caller says otherwise.
+	// callTimeout limits a call including its retries. The caller's context can set a shorter deadline.
 	callTimeout = time.Minute
 )
 
-// session is the token of a user who has logged in. It is sent with each call, and only over TLS.
+// session holds a logged-in user's bearer token. It is sent with each call, and only over TLS.
 type session struct{ token string }
 
 func (s *session) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
@@ -31,7 +31,7 @@ func (s *session) GetRequestMetadata(context.Context, ...string) (map[string]str
 
 func (s *session) RequireTransportSecurity() bool { return true }
 
-// connect makes a client of the gateway at address, whose certificate the authority in caFile has issued.
+// connect returns a client for the gateway at address, trusting the CA certificate in caFile.
 func connect(address, caFile string, user *session) (cofferv1.FilesServiceClient, *grpc.ClientConn, error) {
 	authority, err := credentials.NewClientTLSFromFile(caFile, "")
 	if err != nil {
@@ -49,8 +49,8 @@ func connect(address, caFile string, user *session) (cofferv1.FilesServiceClient
 	return cofferv1.NewFilesServiceClient(connection), connection, nil
 }
 
-// reason says why a call was refused. It is stable: programs follow it, and not the text. It is empty where the gateway
-// has not refused it.
+// reason returns the stable reason code of a failed call, or "" if the error did not come from Coffer.
+// Match on it rather than on the message.
 func reason(err error) string {
 	for _, detail := range status.Convert(err).Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.GetDomain() == "coffer" {
@@ -60,7 +60,7 @@ func reason(err error) string {
 	return ""
 }
 
-// retryAfter says when to make a call again that was refused for the moment.
+// retryAfter returns the suggested retry delay of a transient error.
 func retryAfter(err error) (time.Duration, bool) {
 	for _, detail := range status.Convert(err).Details() {
 		if info, ok := detail.(*errdetails.RetryInfo); ok {
@@ -70,8 +70,8 @@ func retryAfter(err error) (time.Duration, bool) {
 	return 0, false
 }
 
-// retry makes a call again as long as it is refused because too much is under way (OVERLOADED): nothing of it was done then. Other
-// refusals that pass, such as CLUSTER_UNAVAILABLE, may come after the work was done, so the caller decides.
+// retry repeats a call while it fails with OVERLOADED, which means that it had no effect. Other transient errors, such as
+// CLUSTER_UNAVAILABLE, are returned because the call may already have taken effect.
 func retry(ctx context.Context, method string, request, answer any, connection *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, options ...grpc.CallOption,
 ) error {

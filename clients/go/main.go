@@ -1,4 +1,4 @@
-// Registers a user, keeps some files, and handles refusals.
+// Registers a user, stores some files and handles an error.
 //
 //	go run . <host:port of a gateway> <the cluster's ca.pem> <user name> < password
 package main
@@ -25,7 +25,7 @@ func main() {
 	}
 	password, err := bufio.NewReader(os.Stdin).ReadString('\n')
 	if err != nil {
-		log.Fatal("the password is missing: ", err)
+		log.Fatal("cannot read the password from standard input: ", err)
 	}
 	if err := run(os.Args[1], os.Args[2], os.Args[3], strings.TrimSpace(password)); err != nil {
 		log.Fatal(err)
@@ -57,7 +57,7 @@ func run(address, caFile, name, password string) error {
 	}
 	digest := sha256.Sum256([]byte(text))
 	same := bytes.Equal(digest[:], put.GetFile().GetSha256())
-	fmt.Printf("version %d has what was sent: %t\n", put.GetFile().GetVersion(), same)
+	fmt.Printf("version %d checksum matches: %t\n", put.GetFile().GetVersion(), same)
 	got, err := files.Get(ctx, &cofferv1.GetRequest{Path: path, AsText: true})
 	if err != nil {
 		return err
@@ -78,14 +78,14 @@ func run(address, caFile, name, password string) error {
 		Path: path, Content: &cofferv1.PutRequest_Text{Text: "too late"}, IfVersion: &onlyNew,
 	})
 	if reason(err) != "FILE_EXISTS" {
-		return fmt.Errorf("put over a file that is there: %w", err)
+		return fmt.Errorf("expected FILE_EXISTS, got: %w", err)
 	}
-	fmt.Println("refused:", reason(err))
+	fmt.Println("rejected:", reason(err))
 	_, err = files.Logout(ctx, &cofferv1.LogoutRequest{})
 	return err
 }
 
-// putMany sends far more calls at once than a user has places: the others wait for their turn.
+// putMany exceeds the per-user concurrency limit; the gateway queues the excess calls.
 func putMany(ctx context.Context, files cofferv1.FilesServiceClient, directory string, count int) error {
 	failures := make([]error, count)
 	var puts sync.WaitGroup
@@ -102,7 +102,7 @@ func putMany(ctx context.Context, files cofferv1.FilesServiceClient, directory s
 	return errors.Join(failures...)
 }
 
-// list gives all that is in a directory, page by page.
+// list returns all entries of a directory, following page tokens.
 func list(ctx context.Context, files cofferv1.FilesServiceClient, directory string) ([]*cofferv1.File, error) {
 	var all []*cofferv1.File
 	request := &cofferv1.FilesServiceListRequest{Path: directory, PageSize: 150}

@@ -1,4 +1,4 @@
-// Registers a user, keeps some files, and handles refusals.
+// Registers a user, stores some files and handles an error.
 //
 //   node example.js <host:port of a gateway> <the cluster's ca.pem> <user name> < password
 
@@ -19,10 +19,10 @@ const path = `/${name}/notes/today.txt`;
 const text = "first thoughts";
 const { file } = await client.call("Put", { path, text, parents: true });
 const sha256 = createHash("sha256").update(text).digest();
-console.log(`version ${file.version} has what was sent: ${sha256.equals(file.sha256)}`);
+console.log(`version ${file.version} checksum matches: ${sha256.equals(file.sha256)}`);
 console.log("now:", (await client.call("Get", { path, as_text: true })).text);
 
-// Far more calls at once than a user has places: the others wait for their turn.
+// This exceeds the per-user concurrency limit; the gateway queues the excess calls.
 const numbers = Array.from({ length: 200 }, (_, number) => number);
 await Promise.all(
   numbers.map((number) => client.call("Put", { path: `/${name}/many/${number}`, text: "x", parents: true })),
@@ -41,7 +41,7 @@ try {
   await client.call("Put", { path, text: "too late", if_version: 0 });
 } catch (error) {
   if (!(error instanceof Refused) || error.reason !== "FILE_EXISTS") throw error;
-  console.log("refused:", error.reason);
+  console.log("rejected:", error.reason);
 }
 await client.call("Logout");
 client.close();

@@ -1,4 +1,4 @@
-// What a program needs besides the definition of the API: the connection, the token, the reasons of refusals, and retries.
+// A minimal files API client: connection setup, authentication, structured errors and retries.
 
 import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -11,8 +11,8 @@ const folder = (path) => fileURLToPath(new URL(path, import.meta.url));
 const { coffer, google } = grpc.loadPackageDefinition(
   protoLoader.loadSync(["coffer/v1/files.proto", "refusal.proto"], {
     includeDirs: [folder("../../proto"), folder(".")],
-    // Fields are called as in the definition. Without this they would be `ifVersion` and so on, and what is written as
-    // `if_version` would be left out without a word.
+    // Keep snake_case field names. Otherwise they become `ifVersion` and so on, and a field written as
+    // `if_version` is silently dropped.
     keepCase: true,
     longs: Number,
     enums: String,
@@ -21,21 +21,21 @@ const { coffer, google } = grpc.loadPackageDefinition(
   }),
 );
 
-// Content of 4 MiB and what stands around it; gRPC's own limit is 4 MiB in all.
+// Allows 4 MiB of content plus overhead; gRPC's default limit is 4 MiB in total.
 const MESSAGE_BYTES_MAX = 6 << 20;
 const DEADLINE_MS = 60_000;
-// How long a call that is refused for the moment is repeated.
+// How long to retry a call that fails with OVERLOADED.
 const RETRY_MS_MAX = 60_000;
 
-/** A call that was refused. `reason` is stable: programs follow it, and not the text. */
+/** A failed call. Match on `reason`, which is stable, rather than on the message. */
 export class Refused extends Error {
-  /** @param {grpc.ServiceError} error what gRPC says */
+  /** @param {grpc.ServiceError} error the underlying gRPC error */
   constructor(error) {
     super(error.details, { cause: error });
     this.code = error.code;
     this.reason = "";
     this.facts = {};
-    /** After how many milliseconds to try again; null: that is of no use, or not known. */
+    /** Suggested retry delay in milliseconds; null if a retry would not help or the delay is unknown. */
     this.retryAfterMs = null;
     const [status] = error.metadata?.get("grpc-status-details-bin") ?? [];
     for (const detail of status ? google.rpc.Status.deserialize(status).details : []) {
@@ -51,8 +51,8 @@ export class Refused extends Error {
 }
 
 /**
- * Makes a call again as long as it is refused because too much is under way (`OVERLOADED`): nothing of it was done then. Other refusals
- * that pass, such as CLUSTER_UNAVAILABLE, may come after the work was done, so the caller decides.
+ * Retries a call while it fails with `OVERLOADED`, which means that it had no effect. Other transient errors, such as
+ * `CLUSTER_UNAVAILABLE`, are thrown because the call may already have taken effect.
  *
  * @template T
  * @param {() => Promise<T>} call
@@ -78,7 +78,7 @@ export class Client {
 
   /**
    * @param {string} address host and port of a gateway
-   * @param {string} caFile the certificate of the cluster's authority
+   * @param {string} caFile path of the cluster's CA certificate
    */
   constructor(address, caFile) {
     const credentials = grpc.credentials.createSsl(readFileSync(caFile));
@@ -89,11 +89,11 @@ export class Client {
   }
 
   /**
-   * Makes a call that has one request and one answer.
+   * Makes a unary call.
    *
-   * @param {string} method as in the definition, such as `Put`
-   * @param {object} request its fields, called as in the definition
-   * @returns {Promise<any>} the answer
+   * @param {string} method RPC name, such as `Put`
+   * @param {object} request request fields, named as in the `.proto` file
+   * @returns {Promise<any>} the response
    */
   call(method, request = {}) {
     return withRetries(

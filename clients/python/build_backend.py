@@ -1,7 +1,7 @@
-"""Builds the package with setuptools, after it has made the messages and stubs from the definition of the API.
+"""A build backend that generates the gRPC stubs and then delegates to setuptools.
 
-They are not kept in the repository. A source distribution has them in it, for the definition lies outside of this folder.
-Called as a program it makes them and builds nothing.
+The stubs are not checked in. A source distribution includes them, because the `.proto` files are outside this directory.
+Run this file as a script to generate the stubs without building.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ Config = dict[str, Any] | None
 
 
 def generate() -> None:
-    """Makes `coffer/v1`. Where the definition is not there, this is a source distribution that has it."""
+    """Generates `coffer/v1`. A source distribution has no `.proto` files and already contains the result."""
     if not (_DEFINITION / _FILES[0]).is_file():
         if not (_HERE / "coffer/v1/files_pb2.py").is_file():
-            sys.exit(f"the definition of the API is missing: {_DEFINITION}")
+            sys.exit(f"cannot find the .proto files in {_DEFINITION}; build from a full checkout")
         return
     (_HERE / "coffer/v1").mkdir(parents=True, exist_ok=True)
     outputs = [f"--{kind}_out={_HERE}" for kind in ("python", "pyi", "grpc_python")]
@@ -33,24 +33,24 @@ def generate() -> None:
 
 
 def get_requires_for_build_wheel(config_settings: Config = None) -> list[str]:
-    """Nothing more than pyproject.toml says."""
+    """No requirements beyond those in pyproject.toml."""
     return []
 
 
 def get_requires_for_build_sdist(config_settings: Config = None) -> list[str]:
-    """Nothing more than pyproject.toml says."""
+    """No requirements beyond those in pyproject.toml."""
     return []
 
 
 def get_requires_for_build_editable(config_settings: Config = None) -> list[str]:
-    """Nothing more than pyproject.toml says."""
+    """No requirements beyond those in pyproject.toml."""
     return []
 
 
 def build_wheel(
     wheel_directory: str, config_settings: Config = None, metadata_directory: str | None = None
 ) -> str:
-    """Makes a wheel, and gives its name."""
+    """Builds a wheel and returns its file name."""
     generate()
     return str(build_meta.build_wheel(wheel_directory, config_settings, metadata_directory))
 
@@ -58,13 +58,13 @@ def build_wheel(
 def build_editable(
     wheel_directory: str, config_settings: Config = None, metadata_directory: str | None = None
 ) -> str:
-    """Makes a wheel that leads to this folder, and gives its name."""
+    """Builds an editable wheel and returns its file name."""
     generate()
     return str(build_meta.build_editable(wheel_directory, config_settings, metadata_directory))
 
 
 def build_sdist(sdist_directory: str, config_settings: Config = None) -> str:
-    """Makes a source distribution, and gives its name."""
+    """Builds a source distribution and returns its file name."""
     generate()
     return str(build_meta.build_sdist(sdist_directory, config_settings))
 

@@ -1,4 +1,4 @@
-"""Registers a user, keeps some files, and looks at what became of them.
+"""Registers a user, then stores, restores, shares and publishes files.
 
     python example.py <host:port of a gateway> <the cluster's ca.pem> <user name> < password
 """
@@ -40,20 +40,20 @@ def main(server: str, ca_file: str, name: str) -> None:
             client.put_file(str(local), f"{home}/large.bin")
             client.get_file(f"{home}/large.bin", str(back))
             same = local.read_bytes() == back.read_bytes()
-            print(f"{local.stat().st_size} bytes there and back, the same: {same}")
+            print(f"{local.stat().st_size} bytes uploaded and downloaded, identical: {same}")
             digest = hashlib.sha256(local.read_bytes()).digest()
             stored = client.stat(f"{home}/large.bin", with_sha256=True)
-            print("the gateway says the same:", stored.sha256 == digest)
+            print("SHA-256 matches:", stored.sha256 == digest)
         with concurrent.futures.ThreadPoolExecutor(100) as pool:
-            # Far more calls at once than a user has places: the others wait for their turn.
+            # This exceeds the per-user concurrency limit; the gateway queues the excess calls.
             puts = [pool.submit(client.put, f"{home}/many/{number}", "x", parents=True) for number in range(100)]
-            print("put at once:", sum(put.result().version for put in puts))
+            print("concurrent uploads:", sum(put.result().version for put in puts))
         client.remove(f"{home}/many", recursive=True)
         client.make_symlink(f"{home}/latest", "notes/today.txt")
-        print("the link leads to:", client.stat(f"{home}/latest").link_target)
+        print("link target:", client.stat(f"{home}/latest").link_target)
         client.remove(f"{home}/latest")
         found = client.find(home, "*.txt")
-        print("found:", [file.path for file in found], "and no more:", found.complete)
+        print("found:", [file.path for file in found], "complete:", found.complete)
 
         with Client(server, ca_file) as other:
             friend = f"{name}-friend"
@@ -75,16 +75,16 @@ def main(server: str, ca_file: str, name: str) -> None:
 
         try:
             client.get("/somebody-else/file")
-        except Refused as refused:
-            print("refused:", refused.reason)
+        except Refused as rejected:
+            print("rejected:", rejected.reason)
         client.logout()
         try:
             client.login(name, "not the password")
-        except Refused as refused:
-            print("refused:", refused.reason)
+        except Refused as rejected:
+            print("rejected:", rejected.reason)
         client.login(name, password)
         client.change_password(password, f"{password} and more")
-        print("again:", sorted(file.path for file in client.list(home)))
+        print("after changing the password:", sorted(file.path for file in client.list(home)))
         client.logout()
 
 

@@ -1,7 +1,7 @@
-"""A client of Coffer's files API: plain files, for users in gateway custody.
+"""Client for Coffer's files API, which gives users in gateway custody plaintext access to their files.
 
-The messages and the stubs are generated from `proto/coffer/v1` when the package is built. This module adds what each
-program needs besides: the connection, the token, the reasons of refusals, and retries.
+The messages and stubs are generated from `proto/coffer/v1` when the package is built. This module adds connection setup,
+authentication, structured errors and retries.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ if TYPE_CHECKING:
 
 __all__ = ["Client", "Found", "Refused", "VerificationWarning", "pb", "peers", "permissions", "with_retries"]
 
-# Content of 4 MiB and what stands around it; gRPC's own limit is 4 MiB in all.
+# Allows 4 MiB of content plus overhead; gRPC's default limit is 4 MiB in total.
 _MESSAGE_BYTES_MAX = 6 << 20
 _OPTIONS = [
     ("grpc.max_receive_message_length", _MESSAGE_BYTES_MAX),
     ("grpc.max_send_message_length", _MESSAGE_BYTES_MAX),
-    # A stream may take as long as it likes, so a gateway that is gone has to be noticed in another way.
+    # Streams have no deadline, so use keepalives to detect a dead gateway.
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 20_000),
 ]
-# Content of one message of a stream.
+# Content bytes per stream message.
 _PIECE_BYTES = 1 << 20
-# The most that one search gives.
+# Maximum number of results per `Find` call.
 _FOUND_MAX = 1000
 
 _Answer = TypeVar("_Answer")
 
 
 class Refused(Exception):
-    """A call that was refused. `reason` is stable: programs follow it, and not the text.
+    """A failed call. Match on `reason`, which is stable, rather than on the message.
 
-    `retry_after` is in how many seconds to try again; None where that is of no use, or not known.
+    `retry_after` is the suggested delay in seconds, or None if a retry would not help or the delay is unknown.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class VerificationWarning(UserWarning):
 
 
 class Found(list[pb.File]):
-    """What was found. Unless it is `complete`, there may be more: search again with a larger `limit`."""
+    """Search results. If `complete` is false, there may be more: search again with a larger `limit`."""
 
     def __init__(self, files: Iterable[pb.File], complete: bool):
         super().__init__(files)
@@ -78,10 +78,10 @@ class Found(list[pb.File]):
 
 
 class Client:
-    """A connection to a gateway, and the session of one user once it is logged in.
+    """A connection to a gateway and, after login, one user's session.
 
-    `timeout_seconds` is for each call but those of whole files of any size, which take what they take. A call that is refused
-    because too much is under way (`OVERLOADED`) is made again within that time: nothing of it was done.
+    `timeout_seconds` applies to every call except `put_file` and `get_file`, which have no deadline. Calls rejected with
+    `OVERLOADED` had no effect and are retried for up to `timeout_seconds`.
     """
 
     def __init__(self, server: str, ca_file: str, timeout_seconds: float = 60):
@@ -101,46 +101,46 @@ class Client:
         self._channel.close()
 
     def register(self, name: str, password: str, invite: str = "") -> str:
-        """Makes a user in gateway custody, and logs in; gives the recovery code, to be kept on paper."""
+        """Creates a user in gateway custody and logs in. Returns the recovery code; store it safely offline."""
         request = pb.RegisterRequest(name=name, password=password, invite=invite)
         made = self._call(self._stub.Register, request)
         self._token = made.session.token
         return str(made.recovery_code)
 
     def login(self, name: str, password: str) -> None:
-        """Begins a session of at most twelve hours."""
+        """Starts a session that lasts up to 12 hours."""
         answer = self._call(self._stub.Login, pb.LoginRequest(name=name, password=password))
         self._token = answer.session.token
 
     def logout(self) -> None:
-        """Ends the session, on every gateway."""
+        """Revokes the session on all gateways."""
         self._call(self._stub.Logout, pb.LogoutRequest())
         self._token = ""
 
     def change_password(self, old: str, new: str, keep_sessions: bool = False) -> None:
-        """Gives the user another password, and goes on with a new session. All others end, unless they are kept."""
+        """Changes the password and switches to a new session. Revokes the others unless `keep_sessions` is set."""
         request = pb.ChangePasswordRequest(
             old_password=old, new_password=new, keep_sessions=keep_sessions
         )
         self._token = self._call(self._stub.ChangePassword, request).session.token
 
     def put(self, path: str, content: bytes | str, **options: Any) -> pb.Written:
-        """Writes a whole file of at most 4 MiB. Options are the other fields of `PutRequest`, such as `parents`."""
+        """Writes a file of up to 4 MiB. `options` are further `PutRequest` fields, such as `parents`."""
         field = "text" if isinstance(content, str) else "data"
         request = pb.PutRequest(path=path, **{field: content}, **_with_moments(options))
         return self._call(self._stub.Put, request).file
 
     def get(self, path: str, **options: object) -> bytes | str:
-        """Reads a whole file of at most 4 MiB, or a part. Options are the other fields of `GetRequest`.
+        """Reads up to 4 MiB of a file. `options` are further `GetRequest` fields, such as `offset`.
 
-        It gives bytes; with `as_text=True` a string, where they are valid UTF-8.
+        Returns bytes, or a string if `as_text=True` and the content is valid UTF-8.
         """
         answer = self._call(self._stub.Get, pb.GetRequest(path=path, **options))
         content: bytes | str = getattr(answer, answer.WhichOneof("content") or "data")
         return content
 
     def put_file(self, local: str, path: str, **options: Any) -> pb.Written:
-        """Writes a local file of any size. Options are the other fields of `StartUploadRequest`, such as `parents`."""
+        """Uploads a local file of any size. `options` are further `StartUploadRequest` fields, such as `parents`."""
 
         def parts() -> Iterator[pb.PutStreamRequest]:
             start = pb.StartUploadRequest(path=path, **_with_moments(options))
@@ -155,8 +155,8 @@ class Client:
             raise _refused(error) from None
 
     def get_file(self, path: str, local: str) -> None:
-        """Reads a file of any size into a local one, which is there when it is whole."""
-        # A name of its own each time: what a run that was killed has left is in nobody's way.
+        """Downloads a file of any size. `local` is created or replaced only when the download is complete."""
+        # Use a unique name, so that a file left by an interrupted run cannot block this one.
         unfinished = pathlib.Path(f"{local}.{secrets.token_hex(4)}.unfinished")
         try:
             with open(unfinished, "xb") as file:
@@ -172,59 +172,59 @@ class Client:
     def list(
         self, path: str, deleted: bool = False, at: datetime.datetime | None = None
     ) -> Iterator[pb.File]:
-        """The names in a directory, page by page; with `at`, those of that moment."""
+        """Iterates over the entries of a directory, optionally as they were at the time `at`."""
         request = pb.FilesServiceListRequest(path=path, deleted=deleted, at=_moment(at))
         return self._pages(self._stub.List, request, "files")
 
     def versions(self, path: str) -> Iterator[pb.FileVersion]:
-        """All that a path has held, newest first."""
+        """Iterates over the history of a path, newest first."""
         request = pb.FilesServiceListVersionsRequest(path=path)
         return self._pages(self._stub.ListVersions, request, "versions")
 
     def trash(self, path: str, replaced: bool = False) -> Iterator[pb.TrashItem]:
-        """What was removed below a directory, the last first; also what was `replaced`, if wanted."""
+        """Iterates over the deleted items below a directory, newest first. `replaced` includes overwritten items."""
         request = pb.ListTrashRequest(path=path, replaced=replaced)
         return self._pages(self._stub.ListTrash, request, "items")
 
     def stat(self, path: str, with_sha256: bool = False) -> pb.File:
-        """What a path leads to; if wanted, with the SHA-256 of a file, which the gateway reads for it."""
+        """Returns the metadata of a path. `with_sha256` makes the gateway read the whole file to hash it."""
         request = pb.StatRequest(path=path, with_sha256=with_sha256)
         return self._call(self._stub.Stat, request).file
 
     def make_symlink(self, path: str, target: str) -> None:
-        """Makes a symbolic link."""
+        """Creates a symlink."""
         self._call(self._stub.MakeSymlink, pb.MakeSymlinkRequest(path=path, target=target))
 
     def make_directory(self, path: str, parents: bool = False) -> None:
-        """Makes a directory."""
+        """Creates a directory. With `parents`, creates missing parents and succeeds if it exists."""
         self._call(self._stub.MakeDirectory, pb.MakeDirectoryRequest(path=path, parents=parents))
 
     def move(self, origin: str, to: str) -> None:
-        """Gives a file or directory another path."""
+        """Moves or renames a file or directory."""
         self._call(self._stub.Move, pb.MoveRequest(to=to, **{"from": origin}))
 
     def copy(self, origin: str, to: str, recursive: bool = False) -> None:
-        """Copies a file, or a directory with everything in it."""
+        """Copies a file or, with `recursive`, a directory and its contents."""
         self._call(self._stub.Copy, pb.CopyRequest(to=to, recursive=recursive, **{"from": origin}))
 
     def remove(self, path: str, recursive: bool = False) -> None:
-        """Removes a file, or a directory with everything in it. It can be brought back."""
+        """Moves a file or, with `recursive`, a directory and its contents to the trash."""
         self._call(self._stub.Remove, pb.RemoveRequest(path=path, recursive=recursive))
 
     def restore(self, path: str, version: int = 0, **options: object) -> pb.File:
-        """Brings back what was removed, or any version of what the path has held.
+        """Restores a deleted item or an earlier version.
 
-        Options are the other fields of `RestoreRequest`, such as `to` and `revision`.
+        `options` are further `RestoreRequest` fields, such as `to` and `revision`.
         """
         request = pb.RestoreRequest(path=path, version=version, **options)
         return self._call(self._stub.Restore, request).file
 
     def restore_directory(self, path: str, at: datetime.datetime) -> pb.RestoreResponse:
-        """Sets everything below a directory back to a moment; `kept` names what could not be."""
+        """Rolls a directory back to the time `at`. `kept` in the result lists items that were not rolled back."""
         return self._call(self._stub.Restore, pb.RestoreRequest(path=path, at=_moment(at)))
 
     def find(self, path: str, glob: str, limit: int = _FOUND_MAX) -> Found:
-        """What has a name like a pattern, below a directory; at most `limit`."""
+        """Returns up to `limit` items below a directory whose names match `glob`."""
         request = pb.FindRequest(path=path, glob=glob)
         files: builtins.list[pb.File] = []
         while True:
@@ -238,9 +238,9 @@ class Client:
     def share(
         self, path: str, user: str, role: str | None = None, until: datetime.datetime | None = None, keep: bool = False
     ) -> builtins.list[permissions.AccessGrant]:
-        """Gives a user access as `reader` (the default), `writer` or `admin`; returns who has access then.
+        """Grants a user or group the role `reader` (the default), `writer` or `admin`. Returns the access list.
 
-        With `keep`, a role or expiry that is not given stays as it is.
+        With `keep`, an omitted role or expiry stays unchanged.
         """
         role = role or ("unspecified" if keep else "reader")
         value = permissions.AccessRole.Value(f"ACCESS_ROLE_{role.upper()}")
@@ -248,12 +248,12 @@ class Client:
         return list(self._call(self._permissions.Share, request).access)
 
     def unshare(self, path: str, user: str) -> builtins.list[permissions.AccessGrant]:
-        """Takes a user off the access list; says who has access then."""
+        """Removes a user or group from the access list and returns the resulting list."""
         request = permissions.UnshareRequest(path=path, user=user)
         return list(self._call(self._permissions.Unshare, request).access)
 
     def restrict(self, path: str, restricted: bool = True) -> builtins.list[permissions.AccessGrant]:
-        """Says whether only the path's own access list counts; says who has access then."""
+        """Stops or resumes inheriting access from parent directories. Returns the access list."""
         request = permissions.RestrictRequest(path=path, restricted=restricted)
         return list(self._call(self._permissions.Restrict, request).access)
 
@@ -262,59 +262,59 @@ class Client:
         return self._call(self._permissions.RotateKeys, permissions.RotateKeysRequest(path=path))
 
     def access(self, path: str) -> builtins.list[permissions.AccessGrant]:
-        """Who can open a path, and by which list."""
+        """Returns who has access to a path, and through which grant."""
         request = permissions.GetAccessRequest(path=path)
         return list(self._call(self._permissions.GetAccess, request).access)
 
     def shared(self, user: str = "") -> Iterator[permissions.SharedItem]:
-        """What others have shared with the caller; or what a user can open of all the caller administers."""
+        """Iterates over the items shared with you, or the items you administer that `user` can access."""
         request = permissions.ListSharedRequest(user=user)
         return self._pages(self._permissions.ListShared, request, "items")
 
     def create_group(self, name: str, invite: str = "") -> str:
-        """Makes a group that the caller administers, and gives the path of its home."""
+        """Creates a group with you as its admin and returns the path of its home."""
         request = permissions.CreateGroupRequest(name=name, invite=invite)
         return str(self._call(self._permissions.CreateGroup, request).home)
 
     def add_member(
         self, group: str, user: str, admin: bool = False
     ) -> builtins.list[permissions.GroupMember]:
-        """Takes a user into a group; says who is in it then."""
+        """Adds a user to a group and returns the member list."""
         request = permissions.AddMemberRequest(group=group, user=user, admin=admin)
         return list(self._call(self._permissions.AddMember, request).members)
 
     def remove_member(self, group: str, user: str) -> builtins.list[permissions.GroupMember]:
-        """Takes a user out of a group; says who is in it then."""
+        """Removes a user from a group and returns the member list."""
         request = permissions.RemoveMemberRequest(group=group, user=user)
         return list(self._call(self._permissions.RemoveMember, request).members)
 
     def members(self, group: str) -> builtins.list[permissions.GroupMember]:
-        """Who is in a group."""
+        """Returns the members of a group."""
         request = permissions.ListMembersRequest(group=group)
         return list(self._call(self._permissions.ListMembers, request).members)
 
     def groups(self) -> builtins.list[permissions.Group]:
-        """The groups that the caller is in."""
+        """Returns the groups that you belong to."""
         return list(self._call(self._permissions.ListGroups, permissions.ListGroupsRequest()).groups)
 
     def publish(self, path: str, about: str = "", **options: Any) -> str:
-        """Copies a file or directory to where every user and every server can read it; gives its path there.
+        """Publishes a copy of a file or directory, readable by every user and server. Returns its public path.
 
-        Options are `move`, `replace` and `clear_about`.
+        `options` are `move`, `replace` and `clear_about`.
         """
         request = peers.PublishRequest(path=path, about=about, **options)
         return str(self._call(self._peers.Publish, request).path)
 
     def unpublish(self, path: str) -> None:
-        """Takes something out of what the user has published."""
+        """Removes an item from your public directory."""
         self._call(self._peers.Unpublish, peers.UnpublishRequest(path=path))
 
     def search(self, words: str = "") -> Iterator[peers.PublishedItem]:
-        """What people have published that has all the words in its path or description."""
+        """Iterates over the published items whose path or description contains all the words."""
         return self._pages(self._peers.Search, peers.SearchRequest(words=words), "items")
 
     def send(self, to: str, text: str) -> int:
-        """Sends a user or group a text, and gives its number."""
+        """Sends a text to a user or group and returns the message number."""
         request = peers.SendMessageRequest(to=to, text=text)
         return int(self._call(self._peers.SendMessage, request).number)
 
@@ -324,27 +324,27 @@ class Client:
         return int(self._call(self._peers.SendMessage, request).number)
 
     def messages(self, read_too: bool = False, sender: str = "") -> peers.ListMessagesResponse:
-        """Messages that were not read yet, and are from now on; or also those that were.
+        """Returns unread messages and marks them as read. `read_too` includes messages that were already read.
 
-        `unknown` counts those of people the user has nothing to do with; there are `more` with the next call.
+        In the result, `unknown` counts hidden messages from unknown senders, and `more` is true if messages remain.
         `sender` selects the messages of one user, who may be in `unknown`.
         """
         request = peers.ListMessagesRequest(all=read_too, **{"from": sender})
         return self._call(self._peers.ListMessages, request)
 
     def online(self) -> Iterator[peers.Peer]:
-        """The machines of people that are online, as far as the user may see them."""
+        """Iterates over the online peers that are visible to you."""
         return self._pages(self._peers.ListPeers, peers.ListPeersRequest(), "peers")
 
     def quota(self) -> pb.GetQuotaResponse:
-        """How much room the user's files take, and may take."""
+        """Returns your storage usage and quota."""
         return self._call(self._stub.GetQuota, pb.GetQuotaRequest())
 
     def _metadata(self) -> builtins.list[tuple[str, str]]:
         return [("authorization", f"Bearer {self._token}")] if self._token else []
 
     def _pages(self, method: Callable[..., Any], request: Any, items: str) -> Iterator[Any]:
-        """What is in a field of every page."""
+        """Yields the field `items` of every page."""
         while True:
             page = self._call(method, request)
             yield from getattr(page, items)
@@ -363,9 +363,9 @@ class Client:
 
 
 def with_retries(call: Callable[[], _Answer], seconds: float) -> _Answer:
-    """Makes a call again, for so long, while it is refused because too much is under way: nothing of it was done then.
+    """Runs `call`, retrying for up to `seconds` while it fails with `OVERLOADED`, which means that it had no effect.
 
-    Other refusals that pass, such as `CLUSTER_UNAVAILABLE`, may come after the work was done, so the caller decides.
+    Other transient errors, such as `CLUSTER_UNAVAILABLE`, are raised because the call may already have taken effect.
     """
     end = time.monotonic() + seconds
     while True:
@@ -380,7 +380,7 @@ def with_retries(call: Callable[[], _Answer], seconds: float) -> _Answer:
 
 
 def _with_moments(options: dict[str, Any]) -> dict[str, Any]:
-    """The same options, with times as the messages have them."""
+    """Converts the datetime values in `options` to protobuf timestamps."""
     return {
         name: _moment(value) if isinstance(value, datetime.datetime) else value
         for name, value in options.items()
@@ -388,7 +388,7 @@ def _with_moments(options: dict[str, Any]) -> dict[str, Any]:
 
 
 def _moment(at: datetime.datetime | None) -> Timestamp | None:
-    """A time without a zone is local time, as everywhere in Python."""
+    """Converts a datetime to a protobuf timestamp. A naive datetime is treated as local time."""
     if at is None:
         return None
     moment = Timestamp()
@@ -397,7 +397,7 @@ def _moment(at: datetime.datetime | None) -> Timestamp | None:
 
 
 def _refused(error: Any) -> Refused:
-    """What gRPC raises is an error and a call at once."""
+    """Converts a gRPC error, which is also a `grpc.Call`, to `Refused`."""
     status = rpc_status.from_call(error)
     reason, retry_after = "", None
     for detail in status.details if status else []:
