@@ -408,13 +408,16 @@ async fn chunks_that_were_touched_release_no_byte() {
     world.put("/ada/one", &noise(3 * MIB, 1)).await;
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
     let lies: [fn(&mut pb::GetChunksResponse); 4] = [
+        // Chunks are batched in any order, so each one in an answer is altered.
         |answer| {
-            let mut data = answer.fetched[0].data.to_vec();
-            data[MIB / 2] ^= 1;
-            answer.fetched[0].data = data.into();
+            for chunk in &mut answer.fetched {
+                let mut data = chunk.data.to_vec();
+                data[MIB / 2] ^= 1;
+                chunk.data = data.into();
+            }
         },
-        |answer| answer.fetched[0].data.truncate(1000),
-        |answer| answer.fetched[0].data = Bytes::from_static(b"something else"),
+        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data.truncate(1000)),
+        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into()),
         |answer| answer.fetched.clear(),
     ];
     for (number, lie) in lies.into_iter().enumerate() {
