@@ -127,6 +127,7 @@ impl Verifier {
             owner == Some(access.owner),
             "an access record that names the wrong owner for its home",
         )?;
+        ensure(vault != access.home || access.parent.is_none(), "a home that names a parent")?;
         let (author, founder) = (op.header.principal, self.founder(access.owner));
         let mut record = KnownRecord {
             vault,

@@ -267,6 +267,7 @@ async fn records_that_their_author_may_not_sign_are_rejected() {
         ("rotation that restricts", rotated.with(|it| it.leaf.restricted = true), ("dan", Rekey, &[work]), stat),
         ("rotation that changes the path", rotated.at("/ada/new"), ("dan", Rekey, &[work]), shared),
         ("rotation that changes the parent", rotated.below(other), ("dan", Rekey, &[work]), ("create", GUEST)),
+        ("rotation that gives a group a parent", team.with(|it| it.leaf.epoch += 1).below(closed), ("fay", Rekey, &[team]), to_group),
         ("path in another home", eves.at("/ada/new"), ("eve", Share, &[eves]), shared),
         ("path of a whole home", eves.at("/eve"), ("eve", Share, &[eves]), shared),
         ("member revokes another", team.revoking("ada"), ("fay", Revoke, &[team]), members),

@@ -11,7 +11,7 @@ use coffer_model::object::{EntryKey, Kind, Leaf, Object, Role, VAULT_ROOT_WRAP};
 use coffer_model::op::{Change, Op};
 use coffer_proto::v1 as pb;
 
-use super::fixture::{Actor, Fixture, GUEST, MEMBER, OWNER};
+use super::fixture::{Actor, Fixture, GUEST, MEMBER, OWNER, give};
 use super::gateway::Hook;
 use super::operations::{FAY, NEW_OWNER, operation};
 use super::wire::Message;
@@ -222,7 +222,9 @@ async fn misplaced_entries_and_history_are_rejected() {
 
 #[tokio::test(start_paused = true)]
 async fn entries_that_a_writer_signs_for_other_inodes_are_rejected() {
-    let it = Fixture::new().await;
+    let mut it = Fixture::new().await;
+    it.share("ada", "/ada/club", give("bob", Role::Reader)).await;
+    it.freeze().await;
     let (home, dir, club) =
         (it.inode("/ada").await, it.inode("/ada/work/dir").await, it.inode("/ada/club").await);
     let eves = it.inode("/eve/work").await;
@@ -245,7 +247,7 @@ async fn entries_that_a_writer_signs_for_other_inodes_are_rejected() {
     let is_club =
         |entry: &pb::Entry| entry.vault.iter().any(|it| it.inode[..] == club.as_bytes()[..]);
     let genuine = it.genuine(&it.present, ("list", Actor { root: "/ada", ..OWNER }), is_club).await;
-    for (author, since) in [("dan", u64::MAX), ("ada", 0)] {
+    for (author, since) in [("dan", u64::MAX), ("bob", u64::MAX), ("ada", 0)] {
         let with_entry = insert(&it.entry(author, "/ada/work/dir", club, None).await, as_dir);
         let with_vault = insert(&genuine, move |entry: &mut pb::Entry, club: pb::Entry| {
             entry.vault.iter_mut().for_each(|parent| parent.since = since);

@@ -47,7 +47,7 @@ impl Connection {
     }
 
     /// Checks that a share's key may be encrypted to the share in which it was found. A writer there could have signed an entry for
-    /// any share of the home, so the `authors` of the entries in between must have access to it already.
+    /// any share of the home, so the `authors` of the entries in between must be writers of it already.
     pub(crate) async fn check_new_parent(
         &self,
         vault: &Vault,
@@ -78,10 +78,11 @@ impl Connection {
         }
         let (lists, now) = (Vec::from_iter(&lists), self.clock.now().max(record.signed_after));
         let has_access = |author: &PrincipalId| {
-            *author == self.principal || role_of(*author, &groups, &lists, now).is_some()
+            *author == self.principal
+                || role_of(*author, &groups, &lists, now) >= Some(Role::Writer)
         };
         // This also happens with honest servers, if the user who moved it has been revoked since.
-        ensure(authors.iter().all(has_access), "a share placed by a user without access to it")
+        ensure(authors.iter().all(has_access), "a share placed by a user who may not move it")
             .and(ensure(record.set <= above.since, "a share in a place that it has left"))
             .map_err(|_| ClientError::moved_share())
     }
