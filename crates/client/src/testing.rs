@@ -1062,6 +1062,10 @@ impl Transport for FakeCluster {
         ready(Ok(self.renew_now(request)))
     }
 
+    fn local_ms(&self) -> u64 {
+        query::log_time(&self.state().tables).unwrap().unix_ms()
+    }
+
     fn doubt(&self) {
         self.called("doubt");
     }

@@ -125,6 +125,10 @@ pub trait Transport: Send + Sync + 'static {
     /// Something that came as a chunk is not the chunk: from now on that is to be found out where another
     /// holder can be asked.
     fn doubt(&self) {}
+    /// This machine's clock, in Unix milliseconds. A simulated cluster supplies its own.
+    fn local_ms(&self) -> u64 {
+        crate::types::clock::own_ms()
+    }
     /// Waits, not for long, for copies that are still on their way behind the caller's back.
     fn settle(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))

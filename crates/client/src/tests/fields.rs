@@ -13,7 +13,7 @@ mod keys;
 mod operations;
 mod replays;
 mod run;
-mod wire;
+pub(super) mod wire;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,11 +3,14 @@
 use bytes::Bytes;
 use coffer_model::object::Role;
 use coffer_model::time::LogTime;
+use coffer_proto::v1 as pb;
 use futures_util::stream::{self, StreamExt};
 
+use super::fields::wire::Message;
 use super::groups::{add, members, remove, user};
 use super::sharing::{People, is_denied, names, write};
 use super::*;
+use crate::testing::START_MS;
 use crate::{AccessChange, GroupChange, Moment, PutTreeOptions, SetBackMode};
 
 /// The group `team` of ada and bob, its admins, and cy.
@@ -217,4 +220,32 @@ async fn an_update_keeps_what_it_does_not_set() {
         let grant = ada.access(&file).await.unwrap().pop().unwrap();
         assert_eq!((grant.role, grant.until), (expected, until));
     }
+}
+
+/// Makes the gateway deny that any key needs rotation, and report `log_time_ms` as the time.
+fn hide_stale_keys(people: &People, log_time_ms: u64) {
+    *people.world.cluster.on_read.lock().unwrap() = Some(Box::new(move |response| {
+        let mut altered = Message::of(&*response);
+        altered.edit(&mut |vault: &mut pb::Vault| vault.must_renew = false);
+        *response = pb::ReadResponse { log_time_ms, ..altered.typed() };
+    }));
+}
+
+async fn epoch(session: &Session, of: &str) -> u32 {
+    let found = session.locate(&path(of), attrs_and_head()).await.unwrap().found.unwrap();
+    found.vault.shared().unwrap().leaf.epoch
+}
+
+#[tokio::test]
+async fn a_gateway_cannot_undo_an_expiry_by_reporting_an_earlier_time() {
+    let (people, ada, _bob, _cy) = team().await;
+    ada.mkdir(&path("/ada/p"), false).await.unwrap();
+    let until = Some(LogTime::from_unix_ms(START_MS + 3_600_000));
+    let give = AccessChange::Give { user: user("bob"), role: Role::Reader, until };
+    ada.change_access(&path("/ada/p"), &give).await.unwrap();
+    let before = epoch(&ada, "/ada/p").await;
+    people.world.cluster.tick(START_MS + 7_200_000);
+    hide_stale_keys(&people, START_MS + 1000);
+    write(&ada, "/ada/p/f", b"1").await.unwrap();
+    assert_eq!(epoch(&ada, "/ada/p").await, before + 1);
 }

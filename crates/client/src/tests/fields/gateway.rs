@@ -171,6 +171,10 @@ impl Transport for Gateway {
         renew_receipts(by: &'a Credentials, request: pb::RenewReceiptsRequest) -> RenewReceiptsResponse;
     }
 
+    fn local_ms(&self) -> u64 {
+        self.cluster.local_ms()
+    }
+
     fn peers(&self) -> Option<&dyn PeersTransport> {
         self.cluster.peers()
     }

@@ -21,7 +21,7 @@ fn descriptor(name: &str) -> &'static DescriptorProto {
 }
 
 /// Every `Message.field` that a response of the service can contain.
-pub(super) fn response_fields() -> BTreeSet<String> {
+pub(crate) fn response_fields() -> BTreeSet<String> {
     let mut pending: Vec<_> = FILE.service[0].method.iter().map(|it| it.output_type()).collect();
     let mut fields = BTreeSet::new();
     while let Some(message) = pending.pop().map(descriptor) {
@@ -35,47 +35,47 @@ pub(super) fn response_fields() -> BTreeSet<String> {
 }
 
 #[derive(Clone, PartialEq)]
-pub(super) enum Value {
+pub(crate) enum Value {
     Number(u64),
     Bytes(Bytes),
     Message(Message),
 }
 
 #[derive(Clone, PartialEq)]
-pub(super) struct Message {
-    pub(super) name: &'static str,
+pub(crate) struct Message {
+    pub(crate) name: &'static str,
     /// The values of each field, in the descriptor's order.
     fields: Vec<Vec<Value>>,
 }
 
 /// One value in a message, or the place of an absent one.
 #[derive(Clone)]
-pub(super) struct Site {
+pub(crate) struct Site {
     /// Field and element index at each level.
     steps: Vec<(usize, usize)>,
     /// `Message.field` at each level, joined by slashes.
-    pub(super) path: String,
-    pub(super) field: &'static FieldDescriptorProto,
+    pub(crate) path: String,
+    pub(crate) field: &'static FieldDescriptorProto,
 }
 
 impl Site {
     /// The last `Message.field` of the path.
-    pub(super) fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         self.path.rsplit('/').next().unwrap()
     }
 
     /// Values can be exchanged between sites of one kind.
-    pub(super) fn kind(&self) -> &str {
+    pub(crate) fn kind(&self) -> &str {
         self.field.type_name.as_deref().unwrap_or_else(|| self.name())
     }
 }
 
 impl Message {
-    pub(super) fn of<T: prost::Message>(typed: &T) -> Self {
+    pub(crate) fn of<T: prost::Message>(typed: &T) -> Self {
         Self::decode(name_of::<T>(), typed.encode_to_vec().into())
     }
 
-    pub(super) fn typed<T: prost::Message + Default>(&self) -> T {
+    pub(crate) fn typed<T: prost::Message + Default>(&self) -> T {
         T::decode(self.encode()).unwrap()
     }
 
@@ -120,7 +120,7 @@ impl Message {
     }
 
     /// Every value and every absent field, except the unused branches of a `oneof`.
-    pub(super) fn sites(&self) -> Vec<Site> {
+    pub(crate) fn sites(&self) -> Vec<Site> {
         let mut sites = Vec::new();
         self.collect_sites("", &[], &mut sites);
         sites
@@ -140,7 +140,7 @@ impl Message {
         }
     }
 
-    pub(super) fn get(&self, site: &Site) -> Option<&Value> {
+    pub(crate) fn get(&self, site: &Site) -> Option<&Value> {
         let ((at, index), rest) = site.steps.split_first()?;
         rest.iter().try_fold(self.fields[*at].get(*index)?, |value, (at, index)| match value {
             Value::Message(inner) => inner.fields[*at].get(*index),
@@ -149,7 +149,7 @@ impl Message {
     }
 
     /// Replaces the value at a site with any number of values. Returns whether the site exists.
-    pub(super) fn set(&mut self, site: &Site, new: Vec<Value>) -> bool {
+    pub(crate) fn set(&mut self, site: &Site, new: Vec<Value>) -> bool {
         let (&(at, index), outer) = site.steps.split_last().unwrap();
         let mut message = self;
         for (at, index) in outer {
@@ -164,7 +164,7 @@ impl Message {
     }
 
     /// Edits every message of type `T` in this one, including itself.
-    pub(super) fn edit<T: prost::Message + Default>(&mut self, edit: &mut dyn FnMut(&mut T)) {
+    pub(crate) fn edit<T: prost::Message + Default>(&mut self, edit: &mut dyn FnMut(&mut T)) {
         for value in self.fields.iter_mut().flatten() {
             if let Value::Message(inner) = value {
                 inner.edit(edit);
@@ -177,7 +177,7 @@ impl Message {
         }
     }
 
-    pub(super) fn proofs(&self) -> pb::Proofs {
+    pub(crate) fn proofs(&self) -> pb::Proofs {
         let proofs = self.fields.iter().flatten().find_map(|value| match value {
             Value::Message(inner) if inner.name == "Proofs" => Some(inner.typed()),
             _ => None,
@@ -186,7 +186,7 @@ impl Message {
     }
 
     /// Copies the proofs that `value` refers to into this response, and renumbers the references.
-    pub(super) fn adopt(&mut self, value: &mut Message, from: &pb::Proofs) {
+    pub(crate) fn adopt(&mut self, value: &mut Message, from: &pb::Proofs) {
         self.edit(&mut |proofs: &mut pb::Proofs| {
             value.edit(&mut |leaf: &mut pb::ProvenLeaf| {
                 let op = from.ops[leaf.op as usize].clone();
@@ -199,6 +199,6 @@ impl Message {
     }
 }
 
-pub(super) fn name_of<T>() -> &'static str {
+pub(crate) fn name_of<T>() -> &'static str {
     std::any::type_name::<T>().rsplit(':').next().unwrap()
 }

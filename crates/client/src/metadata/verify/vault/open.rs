@@ -5,10 +5,13 @@ use std::sync::{Arc, PoisonError};
 use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, open_root_key};
 use coffer_crypto::keys::ChildSecret;
 use coffer_model::access::{EVERYBODY, Member};
+use coffer_model::bundle::NOT_AFTER_MS_MAX;
 use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{LeafHash, Object, Role};
+use coffer_model::session::CLOCK_SKEW_MS_MAX;
+use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
 use coffer_proto::v1::query::Query;
@@ -85,6 +88,13 @@ impl Connection {
         ensure(authors.iter().all(has_access), "a share placed by a user who may not move it")
             .and(ensure(record.set <= above.since, "a share in a place that it has left"))
             .map_err(|_| ClientError::moved_share())
+    }
+
+    /// The time by which expiry is judged before a key is used or shared. A server can report an earlier log time, but cannot
+    /// turn back this machine's clock, which its session proofs require to be close to the cluster's.
+    pub(crate) fn expiry_time(&self) -> LogTime {
+        let local = self.transport.local_ms().saturating_sub(CLOCK_SKEW_MS_MAX);
+        self.clock.now().max(LogTime::from_unix_ms(local))
     }
 
     /// The homes of the user's groups, as last listed.
@@ -252,16 +262,17 @@ impl Connection {
 
     /// Whether a member who knows the key has been revoked, has expired, or has left the group through which the user has it.
     fn has_lost_member(&self, record: &KnownRecord, answer: &pb::Vault) -> bool {
-        let now = self.clock.now();
-        let has_expired =
-            |member: &Member| member.is_active(record.signed_after) && !member.is_active(now);
+        // Only the server knows whether an expiry close to the record's signature came before or after it.
+        let is_rotated = self.verifier.rotated_after_expiry.get(&record.hash).is_some();
+        let keyed = record.signed_after.plus_ms(if is_rotated { NOT_AFTER_MS_MAX } else { 0 });
+        let now = self.expiry_time();
+        let has_expired = |member: &Member| member.is_active(keyed) && !member.is_active(now);
         let group = self.group_key(answer).ok().flatten();
         record.is_revocation
             || group.is_some_and(|(_, home)| {
                 home.shared().is_some_and(|it| it.leaf.epoch > answer.group_epoch)
             })
             || record.members.iter().any(has_expired)
-                && self.verifier.rotated_after_expiry.get(&record.hash).is_none()
     }
 
     /// The home of a group that the user is in, whose key opens a vault.

@@ -59,7 +59,7 @@ impl Session {
         let context = FormerContext { cluster, inode: vault, generation: epoch };
         let previous = new.as_ref().map(|new| new.wrap_former(&context, current)).transpose()?;
         // A server that turns the clock back must not get an expired member the key again.
-        let now = self.connection().clock.now();
+        let now = self.connection().expiry_time();
         let (mut keys, now) =
             (Vec::new(), draft.previous.map_or(now, |record| record.signed_after.max(now)));
         for (member, recipient) in draft.members.iter().zip(&recipients) {
