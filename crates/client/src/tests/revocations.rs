@@ -249,3 +249,20 @@ async fn a_gateway_cannot_undo_an_expiry_by_reporting_an_earlier_time() {
     write(&ada, "/ada/p/f", b"1").await.unwrap();
     assert_eq!(epoch(&ada, "/ada/p").await, before + 1);
 }
+
+#[tokio::test]
+async fn removing_a_member_rotates_what_the_admin_shares_with_the_group() {
+    for is_honest in [true, false] {
+        let (people, ada, bob, _cy) = team().await;
+        ada.mkdir(&path("/ada/p"), false).await.unwrap();
+        people.give(&ada, "/ada/p", "team", Role::Reader).await;
+        let before = epoch(&ada, "/ada/p").await;
+        if !is_honest {
+            hide_stale_keys(&people, START_MS);
+        }
+        remove(&ada, "team", "cy").await.unwrap();
+        assert_eq!(epoch(&ada, "/ada/p").await, before + 1);
+        write(&ada, "/ada/p/f", b"1").await.unwrap();
+        assert_eq!(read(&bob, "/ada/p/f").await.unwrap(), b"1");
+    }
+}

@@ -14,7 +14,7 @@ use crate::metadata::commit::{OpOutcome, PlannedOp};
 use crate::metadata::inode::{
     Directory, Found, Secret, Wrapped, child_secret, join, nothing, seal_entry,
 };
-use crate::metadata::verify::Vault;
+use crate::metadata::verify::{SharedRoot, Vault};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -94,6 +94,17 @@ impl Session {
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
+    }
+
+    /// Ensures that a share has a later key than in `root`, whether or not the server says that it needs one.
+    pub(super) async fn rotate_past(&self, root: &SharedRoot) -> Result<(), ClientError> {
+        let path = self.current_path(root).await?;
+        let (_, vault) = self.place_rotated(&path, nothing()).await?.opened(&path)?;
+        let epoch = |vault: &Vault| vault.shared().map(|record| (record.vault, record.leaf.epoch));
+        if epoch(&vault) == epoch(&root.vault) {
+            self.rotate_one(&path).await?;
+        }
+        Ok(())
     }
 
     /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
