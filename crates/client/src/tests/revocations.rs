@@ -155,6 +155,11 @@ async fn a_group_admin_revokes_access_to_a_folder_that_she_cannot_read() {
 
     let herself = AccessChange::Give { user: user("ada"), role: Role::Admin, until: None };
     assert!(is_denied(&ada.change_access(&path("/team/hr"), &herself).await));
+    let tomorrow = Some(LogTime::from_unix_ms(START_MS + 86_400_000));
+    for (role, until) in [(Role::Reader, None), (Role::Admin, tomorrow)] {
+        let less = AccessChange::Give { user: user("bob"), role, until };
+        assert!(is_denied(&ada.change_access(&path("/team/hr"), &less).await));
+    }
     people.give(&ada, "/team/hr", "bob", Role::Admin).await;
     bob.undelete(&path("/team/hr/old")).await.unwrap();
     assert_eq!(names(&bob, "/team/hr").await, ["inner", "old"]);

@@ -27,7 +27,7 @@ impl Unshare {
                 session.change_access(&path, &AccessChange::Take { user: user.clone() }).await?;
             if changed.is_orphaned {
                 output::remark(&format!(
-                    "{path} has no admin left; `coffer share {path} {user}` undoes this until its key is rotated"
+                    "{path} has no admin left; `coffer share --keep {path} {user}` undoes this until its key is rotated"
                 ));
             }
             let list = match session.access(&path).await {

@@ -232,9 +232,9 @@ impl Change<'_> {
                 }
                 expect
             }
-            ListChange::Share(who, _) => {
+            ListChange::Share(who, role) => {
                 let list = self.state.items[id].list.as_mut()?;
-                let role = list.revoked.remove(who)?;
+                require(list.revoked.remove(who)? == role)?;
                 let was_alone =
                     list.restricted && list.members.is_empty() && list.revoked.is_empty();
                 list.members.insert(who, role);

@@ -38,6 +38,7 @@ impl Session {
         let (revocation, vaults) = match change {
             AccessChange::Restrict(_) => return Ok(None),
             AccessChange::Give { .. } | AccessChange::Update { .. } => {
+                check_same_terms(&found.vault, change, user, path)?;
                 (Revocation::Reinstates(user.id), vec![found.inode()])
             }
             AccessChange::Take { .. } => (
@@ -124,4 +125,29 @@ impl Session {
             }
         }
     }
+}
+
+/// Reinstating restores a member's previous role without an expiry, so a request for anything else is rejected.
+fn check_same_terms(
+    vault: &Vault,
+    change: &AccessChange,
+    user: &Principal,
+    path: &RemotePath,
+) -> Result<(), ClientError> {
+    let (role, until) = match *change {
+        AccessChange::Give { role, until, .. } => (Some(role), until),
+        AccessChange::Update { role, until, .. } => (role, until),
+        AccessChange::Take { .. } | AccessChange::Restrict(_) => (None, None),
+    };
+    let mut members = vault.shared().into_iter().flat_map(|record| &record.members);
+    let revoked = members.find(|member| member.principal == user.id && member.is_revoked());
+    if revoked.is_some_and(|member| until.is_some() || role.is_some_and(|role| role != member.role))
+    {
+        let what = format!(
+            "{path} is restricted; you can only restore the previous role of {}, with `coffer share --keep`",
+            user.name
+        );
+        return Err(ClientError::Denied { what });
+    }
+    Ok(())
 }
