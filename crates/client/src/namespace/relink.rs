@@ -55,7 +55,7 @@ impl Session {
         self.link_after(source, target, guards, expected).await
     }
 
-    /// The same, but whatever has the name goes to the trash in the same bundle. It is put back if the link is rejected.
+    /// The same, but whatever has the name goes to the trash in the same bundle. It is put back if the link fails.
     pub(crate) async fn link_displacing(
         &self,
         source: &Current,
@@ -74,15 +74,15 @@ impl Session {
             Op::Remove { entry, only_empty: false },
             Vec::new(),
         ));
-        let linked = self.link_restoring(source, target, guards, Some(removed)).await?;
-        if linked.is_ok() {
-            return Ok(linked);
+        let linked = self.link_restoring(source, target, guards, Some(removed)).await;
+        if linked.as_ref().map_or_else(ClientError::is_verification_failure, Result::is_ok) {
+            return linked;
         }
         for _ in 0..PUT_BACK_ATTEMPTS {
             self.metadata.forget_shares();
             let located = self.locate_to_link(target.path, nothing()).await?;
             if located.found.as_ref().is_none_or(|found| found.hash != removed) {
-                return Ok(linked);
+                return linked;
             }
             let op = self.link_op(
                 &self.metadata.current(parent, displaced).await?,

@@ -18,6 +18,7 @@ use self::update::{Pair, update};
 use crate::metadata::shares::PUBLIC;
 use crate::namespace::acl::sharing::AccessGrant;
 use crate::namespace::entries::{Entry, join, parse_path, tree_size};
+use crate::namespace::walk::Visit;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
@@ -108,6 +109,9 @@ impl Session {
         }
         plan.describe(self, options).await?;
         if options.moves && !is_renamed {
+            if !is_unchanged(&plan.snapshot, self, path).await? {
+                return Err(ClientError::Conflict { what: path.to_string() });
+            }
             self.remove(path, true).await?;
         }
         Ok(plan.target)
@@ -130,6 +134,25 @@ impl Session {
         self.remove(&path, true).await?;
         Ok(path)
     }
+}
+
+/// Whether a tree has the same names and content in both sessions.
+async fn is_unchanged(
+    before: &Session,
+    now: &Session,
+    path: &RemotePath,
+) -> Result<bool, ClientError> {
+    let ((first, mut earlier), (second, mut later)) =
+        (before.walk_tree(path, usize::MAX).await?, now.walk_tree(path, usize::MAX).await?);
+    let (mut one, mut other) = (Some(first), Some(second));
+    let identity = |visit: Option<Visit>| visit.map(|visit| (visit.path, visit.stat.etag));
+    while one.is_some() || other.is_some() {
+        if identity(one) != identity(other) {
+            return Ok(false);
+        }
+        (one, other) = (earlier.next().await?, later.next().await?);
+    }
+    Ok(true)
 }
 
 impl Plan {

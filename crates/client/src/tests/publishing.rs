@@ -181,3 +181,21 @@ async fn search_looks_inside_folders_and_reports_damage() {
     assert_eq!(bob.search("other").await.unwrap().len(), 1);
     assert!(bob.skipped()[0].to_string().contains("/ada/public/d"));
 }
+
+#[tokio::test]
+async fn moving_keeps_a_source_that_changes_during_the_copy() {
+    let World { session: ada, cluster, .. } = &World::new().await;
+    create(ada, &["/ada/d/a"]).await;
+    publish(ada, "/ada/d", &COPY).await.unwrap();
+    write(ada, "/ada/d/a", &noise(9000, 1)).await.unwrap();
+    let (copying, mut started) = tokio::sync::mpsc::unbounded_channel();
+    *cluster.before_get.lock().unwrap() = Some(Box::new(move || copying.send(()).ok().and(None)));
+    let mut moving = Box::pin(publish(ada, "/ada/d", &MOVE));
+    tokio::select! {
+        biased;
+        _ = started.recv() => write(ada, "/ada/d/late", b"x").await.unwrap(),
+        moved = &mut moving => panic!("nothing was copied: {moved:?}"),
+    }
+    assert!(matches!(moving.await, Err(ClientError::Conflict { .. })));
+    assert_eq!(names(ada, "/ada/d").await, ["a", "late"]);
+}
