@@ -203,8 +203,8 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::UnshareResponse>, Status> {
         let call = self.admit(request).await?;
         let change = AccessChange::Take { user: user_name(&call.message.user)? };
-        let (access, _) = self.change_access(&call, &call.message.path, &change).await?;
-        Ok(Response::new(pb::UnshareResponse { access }))
+        let (access, changed) = self.change_access(&call, &call.message.path, &change).await?;
+        Ok(Response::new(pb::UnshareResponse { access, orphaned: changed.is_orphaned }))
     }
 
     async fn restrict(
