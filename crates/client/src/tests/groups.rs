@@ -54,6 +54,9 @@ async fn a_group_works_on_a_folder() {
     // Carol reads what Bob wrote, though he is not on any list of hers.
     add(ada, "team", "carol", false).await.unwrap();
     assert!(read(&carol, "/ada/plans/b").await.unwrap() == b"by bob");
+    let vault = async || ada.directory(&path("/ada/plans")).await.unwrap().vault.clone();
+    let epoch = |vault: &Vault| vault.shared().unwrap().leaf.epoch;
+    let before = epoch(&*vault().await);
     remove(ada, "team", "bob").await.unwrap();
     assert!(read(&bob, "/ada/plans/a").await.is_err());
     assert!(write(&bob, "/ada/plans/b", b"again").await.is_err());
@@ -61,9 +64,7 @@ async fn a_group_works_on_a_folder() {
         let groups = session.connection().groups.lock().unwrap();
         groups.values().next().cloned()
     };
-    let vault = async || ada.directory(&path("/ada/plans")).await.unwrap().vault.clone();
-    let epoch = |vault: &Vault| vault.shared().unwrap().leaf.epoch;
-    let (known, before) = (home(&bob).unwrap(), epoch(&*vault().await));
+    let known = home(&bob).unwrap();
     write(&carol, "/ada/plans/new", b"not for bob").await.unwrap();
     assert!(read(ada, "/ada/plans/new").await.unwrap() == b"not for bob");
     // The folder has a new key, sealed to a key of the group that Bob's machine never had.

@@ -149,11 +149,6 @@ impl Session {
         };
         let home = RemotePath::of_home(name.clone());
         let mut is_done = false;
-        let mut own_shares = Vec::new();
-        if matches!(change, AccessChange::Take { .. }) && !leaves {
-            own_shares = self.metadata.shares_of(self.metadata.meet(name).await?.id).await?;
-            own_shares.retain(|root| root.vault.home() == self.home());
-        }
         if leaves {
             // A key that the leaver generated would be known to the leaver.
             let inode = self.metadata.meet(name).await?.home;
@@ -174,8 +169,12 @@ impl Session {
                 deferred(self.place_rotated(&self.current_path(root).await?, nothing()).await)?;
             }
         }
-        for root in &own_shares {
-            deferred(self.rotate_past(root).await)?;
+        if !leaves {
+            // The user opens these with their own key, so nothing else shows that they need rotation.
+            let shares = self.metadata.shares_of(self.metadata.meet(name).await?.id).await?;
+            for root in shares.iter().filter(|root| root.vault.home() == self.home()) {
+                deferred(self.rotate_past(root).await)?;
+            }
         }
         let mut remaining =
             if leaves { self.shared().await? } else { self.shared_with(user).await? };

@@ -38,7 +38,8 @@ impl Session {
         let (revocation, vaults) = match change {
             AccessChange::Restrict(_) => return Ok(None),
             AccessChange::Give { .. } | AccessChange::Update { .. } => {
-                check_same_terms(&found.vault, change, user, path)?;
+                let lists = self.connection().lists_at(found.inode(), found.vault.home()).await?;
+                check_same_terms(&lists, change, user, path)?;
                 (Revocation::Reinstates(user.id), vec![found.inode()])
             }
             AccessChange::Take { .. } => (
