@@ -20,8 +20,8 @@
 //! Each value can be set from the environment: `tls.key` of a role with the prefix `COFFER_NODE` is
 //! `COFFER_NODE__TLS__KEY`, and wins over the file. Levels are parted by two underscores, also after
 //! the prefix, because Kubernetes sets `COFFER_NODE_PORT` and its like by itself wherever there is a
-//! service called `coffer-node`. Lists are written with commas there; lists of tables have to stand in
-//! the file.
+//! service called `coffer-node`. A list is written there as `a,b` or as a TOML array; lists of tables
+//! must be in the file.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,6 +35,8 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use toml::{Table, Value};
+
+pub mod units;
 
 /// A configuration file longer than this is not one.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -367,13 +369,13 @@ impl<'t> Reader<'t> {
             .unwrap_or(*range.start())
     }
 
-    /// A number of bytes: a whole number, or text with a unit (B, KiB, MiB, GiB, TiB).
+    /// A number of bytes: a whole number, or text that [`units::size`] accepts.
     pub fn bytes_size(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
         self.optional(key, &size_in(&range), |found| found.bytes().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
-    /// A span of time: a whole number of milliseconds, or text with a unit (ms, s, m, h, d).
+    /// A span of time: a whole number of milliseconds, or text that [`units::duration`] accepts.
     pub fn duration_ms(
         &self,
         key: &str,
@@ -489,7 +491,7 @@ impl<'t> Reader<'t> {
     fn list<T>(&self, key: &str, expected: &str, take: impl Fn(&str) -> Option<T>) -> Vec<T> {
         let all = |found: Found<'t>| {
             let texts = found.texts().filter(|texts| texts.len() <= LIST_MAX)?;
-            texts.into_iter().map(&take).collect()
+            texts.iter().map(|text| take(text)).collect()
         };
         self.optional(key, expected, all).unwrap_or_default()
     }
@@ -571,42 +573,35 @@ impl<'a> Found<'a> {
     }
 
     fn bytes(self) -> Option<u64> {
-        self.number().or_else(|| with_unit(self.text()?, &SIZES))
+        self.number().or_else(|| units::size(self.text()?).ok())
     }
 
     fn milliseconds(self) -> Option<u64> {
-        self.number().or_else(|| with_unit(self.text()?, &TIMES))
+        self.number().or_else(|| units::duration(self.text()?).ok()?.as_millis().try_into().ok())
     }
 
-    fn texts(self) -> Option<Vec<&'a str>> {
+    fn texts(self) -> Option<Vec<String>> {
+        let strings = |list: &[Value]| -> Option<Vec<String>> {
+            list.iter().map(|item| item.as_str().map(str::to_owned)).collect()
+        };
         match self.value {
-            Value::Array(list) => list.iter().map(Value::as_str).collect(),
+            Value::Array(list) => strings(list),
             Value::String(text) if self.from_variable && text.is_empty() => Some(Vec::new()),
-            Value::String(text) if self.from_variable => {
-                Some(text.split(',').map(str::trim).collect())
-            }
+            // `[::1]:7443` begins with a bracket too, but is not a TOML array.
+            Value::String(text) if self.from_variable => match text.trim().parse::<Value>() {
+                Ok(Value::Array(list)) => strings(&list),
+                _ => Some(text.split(',').map(|item| item.trim().to_owned()).collect()),
+            },
             _ => None,
         }
     }
 }
 
-/// Units with what they are in the smallest one, longer names before their endings.
+/// The units in which error messages show limits.
 const SIZES: [(&str, u64); 5] =
     [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("B", 1)];
 const TIMES: [(&str, u64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-
-fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (digits, scale) = units
-        .iter()
-        .find_map(|(unit, scale)| text.strip_suffix(unit).map(|digits| (digits, *scale)))?;
-    let digits = digits.trim_end();
-    // `parse` would take a sign.
-    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    digits.parse::<u64>().ok()?.checked_mul(scale)
-}
 
 fn some_text(found: Found<'_>) -> Option<String> {
     found.text().filter(|text| !text.is_empty()).map(str::to_owned)

@@ -125,6 +125,22 @@ fn variables_win_over_the_file() {
 }
 
 #[test]
+fn sizes_and_durations_are_written_as_in_flags() {
+    let config = check(&format!("cache_bytes = '1.5G'\n{LEAST}"), &[("T__TIMEOUT_MS", "0.5m")]);
+    let config = config.unwrap();
+    assert_eq!((config.cache_bytes, config.timeout), (3 << 29, Duration::from_secs(30)));
+}
+
+#[test]
+fn a_list_in_a_variable_is_a_toml_array_or_has_commas() {
+    for list in ["[::1]:2, a:1", r#"["[::1]:2", "a:1"]"#, " ['[::1]:2','a:1'] "] {
+        assert_eq!(check(LEAST, &[("T__SEEDS", list)]).unwrap().seeds, ["[::1]:2", "a:1"]);
+    }
+    assert!(check(LEAST, &[("T__TAGS", "[]")]).unwrap().tags.is_empty());
+    assert!(check(LEAST, &[("T__TAGS", "[1]")]).is_err());
+}
+
+#[test]
 fn three_faults_are_reported_together() {
     let text = "listen = 'localhost'\nworkes = 3\n[tls]\n";
     assert_eq!(
@@ -146,8 +162,8 @@ fn each_fault_says_where_what_and_what_instead() {
         ("workers = -1", "workers: is -1, expected a whole number from 1 to 64".to_owned()),
         ("workers = 1.5", "workers: is 1.5, expected a whole number from 1 to 64".to_owned()),
         ("cache_bytes = '1KiB'", format!("cache_bytes: is \"1KiB\", {size}")),
-        ("cache_bytes = '5MB'", format!("cache_bytes: is \"5MB\", {size}")),
-        ("cache_bytes = '+5MiB'", format!("cache_bytes: is \"+5MiB\", {size}")),
+        ("cache_bytes = '5XB'", format!("cache_bytes: is \"5XB\", {size}")),
+        ("cache_bytes = '-5MiB'", format!("cache_bytes: is \"-5MiB\", {size}")),
         ("cache_bytes = 'MiB'", format!("cache_bytes: is \"MiB\", {size}")),
         ("cache_bytes = '99999999999999TiB'", format!("cache_bytes: is \"99999999999999TiB\", {size}")),
         ("timeout_ms = '2h'", format!("timeout_ms: is \"2h\", {time}")),
