@@ -1,12 +1,14 @@
 //! Every command there is. Those that talk to a cluster stand in the files below, each with what it takes, does and
 //! prints; `account`, `moment` and `path` have what several of them need. [`Command::run`] shows where the others are. A
-//! new one is a file, its `mod` and `use` line, a line in [`Command`], and one in [`Command::run`].
+//! new one is a file, its `mod` and `use` line, a line in [`Command`], one in [`Command::run`], and its name
+//! in a group of [`help`].
 
 pub(crate) mod account;
 pub(crate) mod admin;
 pub(crate) mod cluster;
 pub(crate) mod examples;
 pub(crate) mod files;
+pub(crate) mod help;
 pub(crate) mod history;
 pub(crate) mod manual;
 pub(crate) mod peers;
@@ -18,6 +20,7 @@ use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
+use coffer_client::ClientError;
 
 use self::admin::smoke_test;
 use crate::command::account::fingerprint::Fingerprint;
@@ -26,11 +29,13 @@ use crate::command::account::passwd::Passwd;
 use crate::command::account::recover::Recover;
 use crate::command::account::register::Register;
 use crate::command::account::sessions::SessionCommand;
+use crate::command::admin::cluster::ClusterCommand;
 use crate::command::admin::join::{self, JoinCommand};
 use crate::command::admin::smoke_test::TryArgs;
-use crate::command::admin::users::Users;
+use crate::command::admin::users::{UserCommand, Users};
 use crate::command::admin::{
-    AdminCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand, VolumeRole,
+    AdminArgs, AdminCommand, CaCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand,
+    VolumeRole,
 };
 use crate::command::cluster::audit::AuditCommand;
 use crate::command::files::check::Check;
@@ -76,6 +81,22 @@ pub(crate) enum ScrubCommand {
 }
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// Set a user's quota or the default quota (administrators only)
+    ///
+    /// Without SIZE, `coffer quota set` shows the quota of the group named "set".
+    Set {
+        /// The user [default: all users without an individual quota]
+        #[arg(long, requires = "size")]
+        user: Option<String>,
+        /// The limit, such as 500M or 1.5G, or `none` to remove it
+        size: Option<String>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Make a user, print its recovery code, and log in
     Register(Register),
@@ -96,8 +117,10 @@ pub(crate) enum Command {
     /// Who is logged in, where, and until when
     Whoami,
     /// Store a file, a directory (-r), or standard input (-)
+    #[command(visible_alias = "upload")]
     Put(Put),
     /// Fetch a file, a directory (-r), or to standard output (-)
+    #[command(visible_alias = "download")]
     Get(Get),
     /// Make one directory like another, local to remote or remote to local
     ///
@@ -108,6 +131,7 @@ pub(crate) enum Command {
     /// Print a file
     Cat(Cat),
     /// List a directory
+    #[command(alias = "list")]
     Ls(Ls),
     /// Draw a directory and everything below it
     Tree(Tree),
@@ -121,9 +145,12 @@ pub(crate) enum Command {
     ///
     /// Older versions count, and what was deleted until it is purged, which is when the retention that
     /// administrators ordered is over.
+    #[command(disable_help_subcommand = true)]
     Quota {
         /// Show the usage and quota of this group instead; you must be a member
         group: Option<String>,
+        #[command(subcommand)]
+        command: Option<QuotaCommand>,
     },
     /// Everything about one file or directory
     Stat(Stat),
@@ -185,6 +212,7 @@ pub(crate) enum Command {
     /// List what was deleted below a path, and until when it is kept
     Trash(Trash),
     /// List all that a path has held, newest first, also before it was deleted or replaced
+    #[command(visible_alias = "history")]
     Versions(Versions),
     /// The state of the cluster: what is wrong first, then room, copies, members and nodes
     Status,
@@ -232,13 +260,20 @@ pub(crate) enum Command {
     /// Administrators: who they are, and how they sign together
     #[command(subcommand)]
     Admin(AdminCommand),
-    /// List users and groups, and what they use; for administrators
+    /// Create a cluster and change its settings
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    /// List, invite and suspend users
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Same as `coffer user list`
+    #[command(hide = true)]
     Users(Users),
-    /// Orders for the whole cluster: retention, quotas, invites
-    #[command(subcommand)]
+    /// Same as `coffer cluster set`, `coffer quota set` and `coffer user`
+    #[command(subcommand, hide = true)]
     Order(OrderCommand),
-    /// How lost volumes are replaced without an administrator
-    #[command(subcommand)]
+    /// Same as `coffer cluster auto-replace`
+    #[command(subcommand, hide = true)]
     Join(JoinCommand),
     /// Prepare the volume of a new storage node or member, and print its id and key
     Volume {
@@ -248,11 +283,13 @@ pub(crate) enum Command {
         /// The volume
         dir: PathBuf,
     },
-    /// Make the folders of a cluster that runs on several machines
+    /// Same as `coffer cluster init`, `renew-certs` and `add-machine`
+    #[command(hide = true)]
     Found(FoundArgs),
     /// Put a sealed file into a cluster, get it back, compare and remove it
     ///
     /// With an account of its own, which is made at the first time. Nothing is kept on this machine.
+    #[command(name = "smoke-test", alias = "try")]
     Try(TryArgs),
     #[cfg(feature = "server")]
     #[command(flatten)]
@@ -260,9 +297,31 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Maps the spellings of one operation to a single variant.
+    fn resolved(self) -> Self {
+        match self {
+            Self::Cluster(command) => command.into(),
+            Self::User(command) => command.into(),
+            Self::Quota { group: None, command: Some(QuotaCommand::Set { user, size, admin }) } => {
+                match size {
+                    Some(bytes) => Self::Order(OrderCommand::Quota { user, bytes, admin }),
+                    None => Self::Quota { group: Some("set".to_owned()), command: None },
+                }
+            }
+            Self::Admin(AdminCommand::NewAuthority(args)) => {
+                Self::Admin(AdminCommand::Ca(CaCommand::Create(args)))
+            }
+            Self::Admin(AdminCommand::Authority(args)) => {
+                Self::Admin(AdminCommand::Ca(CaCommand::Trust(args)))
+            }
+            command => command,
+        }
+    }
+
     pub(crate) async fn run(self, global: Global) -> Result<()> {
         let console = Console { global };
-        match self {
+        match self.resolved() {
+            Self::Cluster(_) | Self::User(_) => unreachable!("resolved to another variant"),
             Self::Register(args) => args.run(&console).await,
             Self::Login(args) => args.run(&console).await,
             Self::Sessions(command) => command.run(&console).await,
@@ -279,7 +338,13 @@ impl Command {
             Self::Find(args) => args.run(&console).await,
             Self::Du(args) => args.run(&console).await,
             Self::Df => cluster::df::run(&console).await,
-            Self::Quota { group } => account::quota::run(&console, group.as_deref()).await,
+            Self::Quota { group, command: None } => {
+                account::quota::run(&console, group.as_deref()).await
+            }
+            Self::Quota { command: Some(_), .. } => {
+                let what = "unexpected name before `set`; use `coffer quota set --user NAME SIZE`";
+                Err(ClientError::Invalid { what: what.to_owned() }.into())
+            }
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,

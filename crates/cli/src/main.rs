@@ -15,12 +15,12 @@ mod ui;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use mimalloc::MiMalloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::command::Cli;
-use crate::command::examples::with_examples;
+use crate::command::help::command_line;
 use crate::context::BLOCKING_THREADS_MAX;
 use crate::ui::{exit, output};
 
@@ -36,7 +36,7 @@ fn main() -> ExitCode {
     if std::env::args_os().any(|argument| argument == "--json") {
         output::for_programs();
     }
-    let matches = with_examples(Cli::command())
+    let matches = command_line()
         .try_get_matches_from(as_typed(std::env::args_os()))
         .unwrap_or_else(|error| refuse(&error));
     let name = matches.subcommand_name().unwrap_or_default().to_owned();

@@ -5,6 +5,7 @@
 //! are in the modules below.
 
 mod administrators;
+pub(crate) mod cluster;
 pub(crate) mod join;
 mod members;
 mod nodes;
@@ -44,7 +45,7 @@ use crate::ui::args::Global;
 use crate::ui::exit::Waits;
 use crate::ui::output;
 
-pub(crate) use administrators::{AdminCommand, admin};
+pub(crate) use administrators::{AdminCommand, CaCommand, admin};
 pub(crate) use members::{MemberCommand, member};
 pub(crate) use nodes::{LayoutCommand, NodeCommand, layout, node};
 pub(crate) use orders::{OrderCommand, invite, milliseconds, order};
@@ -65,7 +66,7 @@ pub(crate) struct KeyArgs {
     #[arg(long, value_name = "DIR", env = "COFFER_DEV_DIR")]
     pub(crate) dir: Option<PathBuf>,
     /// The folder with the administrator's key
-    #[arg(long, value_name = "DIR", env = "COFFER_ADMIN")]
+    #[arg(long = "admin-key", alias = "admin", value_name = "DIR", env = "COFFER_ADMIN")]
     admin: Option<PathBuf>,
 }
 
@@ -78,7 +79,7 @@ pub(crate) struct AdminArgs {
     ///
     /// Without this a proposal that other administrators have to sign as well is written into the current
     /// folder, and named.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long = "proposal", alias = "sign-to", value_name = "FILE")]
     sign_to: Option<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! `coffer found`: the folders of a cluster that runs on several machines, made in one place by whoever will
+//! `coffer cluster init`: the folders of a cluster that runs on several machines, made in one place by whoever will
 //! be its administrator; later its new certificates, and the folders of machines that are added.
 //!
 //! ```text
@@ -21,6 +21,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::builder::RangedI64ValueParser;
 use coffer_join::volume::{init_member, init_node};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
@@ -46,14 +47,76 @@ const PORTS: u16 = 6;
 const RESERVED: [&str; 6] =
     ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
 
-/// `coffer found`
+/// The default of `--dir`.
+const DIR: &str = "coffer-cluster";
+
+fn first_port() -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS))
+}
+
+/// `coffer cluster init`
 #[derive(Debug, clap::Args)]
-pub(crate) struct FoundArgs {
-    /// Where everything is written
-    #[arg(long, default_value = "coffer-cluster")]
+pub(crate) struct InitArgs {
+    /// The output directory
+    #[arg(long, default_value = DIR)]
     dir: PathBuf,
-    /// A machine: its name, and the host name or IP address the others reach it at. Each is a zone of its
-    /// own. With three or more any one may be lost
+    /// A machine's name and its host name or IP address; repeat for each machine
+    ///
+    /// Each machine is its own zone. A cluster of three or more machines tolerates the loss of any one.
+    #[arg(long = "machine", value_name = "NAME=HOST", required = true, value_parser = parse_machine)]
+    machines: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of six consecutive ports: gateway, metadata, storage, then the health port of each [default: 7420]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Require an invite to register (see `coffer user invite`)
+    #[arg(long = "invite-only", alias = "by-invite")]
+    by_invite: bool,
+}
+
+/// `coffer cluster renew-certs`
+#[derive(Debug, clap::Args)]
+pub(crate) struct RenewArgs {
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's new host name or IP address; the previous one stays valid
+    #[arg(long, value_name = "NAME=HOST", value_parser = parse_machine)]
+    moved: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+}
+
+/// `coffer cluster add-machine`
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddMachineArgs {
+    /// The machine's name and its host name or IP address
+    #[arg(value_name = "NAME=HOST", value_parser = parse_machine)]
+    machine: Machine,
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// An additional host name or IP address for the gateway certificate
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of the machine's six ports [default: as on the other machines]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Also prepare a metadata member, for `coffer member add` or `coffer member replace`
+    #[arg(long)]
+    member: bool,
+}
+
+/// `coffer found`, the previous spelling of the three commands above.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct FoundArgs {
+    /// The cluster directory
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's name and its host name or IP address; repeat for each machine
     #[arg(
         long = "machine",
         value_name = "NAME=HOST",
@@ -61,28 +124,22 @@ pub(crate) struct FoundArgs {
         value_parser = parse_machine
     )]
     machines: Vec<Machine>,
-    /// Another host name or IP address that clients use for a gateway; every gateway's certificate gets it
-    #[arg(long = "also", value_name = "HOST")]
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
     also: Vec<String>,
-    /// The first of six ports that each machine uses: gateway, member and node, then health and metrics of
-    /// each. Default: 7420, and for a machine that is added the same as for the others
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS)))]
+    /// The first of each machine's six ports
+    #[arg(long, value_parser = first_port())]
     port: Option<u16>,
-    /// Let in only who has an invite (`coffer order invite`)
-    #[arg(long)]
+    /// Require an invite to register
+    #[arg(long = "invite-only", alias = "by-invite")]
     by_invite: bool,
-    /// Make new certificates for all machines of the cluster in --dir, good for a year
-    ///
-    /// They are for the keys that the machines have, and are written into its folder `certificates`. Copied over
-    /// a machine's folder they count within seconds; nothing else is in them.
+    /// Same as `coffer cluster renew-certs`
     #[arg(long, conflicts_with_all = ["machines", "port", "by_invite", "add"])]
     renew: bool,
-    /// With --renew: a machine that others reach at another host name or IP address from now on; the former one stays good
+    /// With --renew: a machine's new host name or IP address
     #[arg(long, value_name = "NAME=HOST", requires = "renew", value_parser = parse_machine)]
     moved: Vec<Machine>,
-    /// Make the folder of one more machine for the cluster in --dir, with a storage node and a gateway
-    ///
-    /// Copy it there and start its servers, which then wait for `coffer node add`.
+    /// Same as `coffer cluster add-machine`
     #[arg(
         long,
         value_name = "NAME=HOST",
@@ -90,9 +147,27 @@ pub(crate) struct FoundArgs {
         value_parser = parse_machine
     )]
     add: Option<Machine>,
-    /// With --add: a metadata member as well, for `coffer member replace` or `coffer member add`
+    /// With --add: also prepare a metadata member
     #[arg(long, requires = "add")]
     member: bool,
+}
+
+impl From<InitArgs> for FoundArgs {
+    fn from(InitArgs { dir, machines, also, port, by_invite }: InitArgs) -> Self {
+        Self { dir, machines, also, port, by_invite, ..Self::default() }
+    }
+}
+
+impl From<RenewArgs> for FoundArgs {
+    fn from(RenewArgs { dir, moved, also }: RenewArgs) -> Self {
+        Self { dir, moved, also, renew: true, ..Self::default() }
+    }
+}
+
+impl From<AddMachineArgs> for FoundArgs {
+    fn from(AddMachineArgs { machine, dir, also, port, member }: AddMachineArgs) -> Self {
+        Self { dir, also, port, member, add: Some(machine), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug)]

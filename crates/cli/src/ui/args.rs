@@ -8,7 +8,7 @@ use crate::ui::sizes;
 
 /// Options of every command.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Options of every command")]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
     /// Where the cluster is, host:port of a gateway; or several with commas between, of which any one that
     /// answers is used. Needed at login; later the session knows it
@@ -32,10 +32,11 @@ pub(crate) struct Global {
     /// By which way sealed chunks go
     #[arg(
         id = "chunk_path",
-        long = "path",
+        long = "route",
+        alias = "path",
         global = true,
         env = "COFFER_PATH",
-        value_name = "PATH",
+        value_name = "ROUTE",
         value_enum,
         default_value_t = PathArg::Auto
     )]
@@ -47,7 +48,7 @@ pub(crate) struct Global {
     #[arg(long, global = true)]
     pub(crate) json: bool,
     /// Print the id of the trace, and in the end by which way chunks went
-    #[arg(long, global = true)]
+    #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
 }
 

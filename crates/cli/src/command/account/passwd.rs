@@ -29,7 +29,7 @@ pub(crate) struct Passwd {
     /// Make new keys as well, and another recovery code: after a laptop was stolen, or whatever else has held your keys
     ///
     /// What you share stays shared, and others see that the new keys are yours.
-    #[arg(long)]
+    #[arg(long = "rotate-keys", alias = "new-keys")]
     new_keys: bool,
 }
 

@@ -15,8 +15,10 @@ const SHOWN: usize = 8;
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
     /// List your open sessions on all machines
+    #[command(visible_alias = "ls")]
     List,
     /// End sessions: what they were opened for has to log in again
+    #[command(name = "revoke", alias = "end")]
     End {
         /// Ids that `coffer session list` shows
         #[arg(required_unless_present = "others", value_name = "ID")]

@@ -32,6 +32,7 @@ const PROPOSAL_FILE: u32 = 0o644;
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
     /// Who the administrators are, and how many of them have to sign
+    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         dir: DirArgs,
@@ -73,20 +74,15 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make a new certificate authority in a folder: `ca.pem` and, secret, `ca-key.pem`
-    NewAuthority {
-        /// The folder, which has none yet
-        folder: PathBuf,
-    },
-    /// Name another certificate authority in the descriptor: clients trust it from then on as well
-    ///
-    /// That is one step of several; docs/operations.md has all of them ("Another certificate authority").
-    Authority {
-        /// The authority's certificate, PEM
-        certificate: PathBuf,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    /// Create or trust a certificate authority (CA)
+    #[command(subcommand)]
+    Ca(CaCommand),
+    /// Same as `coffer admin ca create`
+    #[command(hide = true)]
+    NewAuthority(CreateCaArgs),
+    /// Same as `coffer admin ca trust`
+    #[command(hide = true)]
+    Authority(TrustCaArgs),
     /// Say what a proposal would change, and who has signed it
     Show {
         /// The proposal
@@ -104,7 +100,7 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         key: KeyArgs,
         /// Write the signed proposal to another file instead
-        #[arg(long, value_name = "FILE")]
+        #[arg(long = "proposal", alias = "sign-to", value_name = "FILE")]
         sign_to: Option<PathBuf>,
     },
     /// Have a proposal carried out that enough administrators have signed; this needs no key
@@ -114,6 +110,32 @@ pub(crate) enum AdminCommand {
         #[command(flatten)]
         dir: DirArgs,
     },
+}
+
+/// `coffer admin ca`
+#[derive(Debug, Subcommand)]
+pub(crate) enum CaCommand {
+    /// Create a CA: the certificate `ca.pem` and the private key `ca-key.pem`
+    Create(CreateCaArgs),
+    /// Make clients trust an additional CA
+    ///
+    /// This is one step of a CA rotation. Follow the full procedure in the manual.
+    Trust(TrustCaArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CreateCaArgs {
+    /// The output directory, which must not contain a CA
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrustCaArgs {
+    /// The CA certificate, in PEM format
+    certificate: PathBuf,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 /// `coffer admin`
@@ -168,7 +190,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             operator.told(&administrators_text(operator.cluster.descriptor()));
             Ok(())
         }
-        AdminCommand::NewAuthority { folder } => {
+        AdminCommand::Ca(CaCommand::Create(CreateCaArgs { folder }))
+        | AdminCommand::NewAuthority(CreateCaArgs { folder }) => {
             if folder.join(CA_FILE).exists() {
                 let what = folder.join(CA_FILE).display().to_string();
                 return Err(ClientError::Exists { what }.into());
@@ -181,7 +204,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             );
             Ok(())
         }
-        AdminCommand::Authority { certificate, admin } => {
+        AdminCommand::Ca(CaCommand::Trust(TrustCaArgs { certificate, admin }))
+        | AdminCommand::Authority(TrustCaArgs { certificate, admin }) => {
             let authority = read_certificates(&certificate)?.swap_remove(0).to_vec();
             let mut operator = Operator::new(&global, admin).await?;
             if operator.cluster.descriptor().authority != authority {

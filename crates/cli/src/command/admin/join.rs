@@ -1,4 +1,4 @@
-//! `coffer join`: the standing policy by which a lost volume is replaced without an administrator.
+//! `coffer cluster auto-replace`: the standing policy by which a lost volume is replaced without an administrator.
 
 use std::path::{Path, PathBuf};
 
@@ -24,29 +24,28 @@ const SILENT_MS_MAX: u64 = 30 * 86_400_000;
 /// `coffer join`
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinCommand {
-    /// Show the policy for replacing lost volumes, set it or clear it
-    ///
-    /// With a policy, a storage node or member on a new volume that has the join token takes the place of one
-    /// that has been silent for long enough, if a majority of the members agrees. Without options this shows
-    /// the policy.
-    Policy {
-        #[command(flatten)]
-        admin: AdminArgs,
-        /// For how long a process must have been silent to be replaced, such as 10m
-        #[arg(long, value_name = "TIME")]
-        silent: Option<String>,
-        /// Make a new join token and write it into this file; the one before counts no more
-        #[arg(long, value_name = "FILE", requires = "silent")]
-        token_out: Option<PathBuf>,
-        /// Replace nothing without an administrator any more
-        #[arg(long, conflicts_with_all = ["silent", "token_out"])]
-        off: bool,
-    },
+    /// Same as `coffer cluster auto-replace`
+    Policy(PolicyArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PolicyArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Replace a server after it has been unreachable for this long, such as 10m
+    #[arg(long = "after", alias = "silent", value_name = "DURATION")]
+    silent: Option<String>,
+    /// Write a new join token to this file and revoke the previous token
+    #[arg(long, value_name = "FILE", requires = "silent")]
+    token_out: Option<PathBuf>,
+    /// Disable automatic replacement
+    #[arg(long, conflicts_with_all = ["silent", "token_out"])]
+    off: bool,
 }
 
 /// `coffer join`
 pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
-    let JoinCommand::Policy { admin, silent, token_out, off } = command;
+    let JoinCommand::Policy(PolicyArgs { admin, silent, token_out, off }) = command;
     match silent {
         Some(silent) => set(&global, admin, &silent, token_out).await,
         None if off => {

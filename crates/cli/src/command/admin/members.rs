@@ -15,6 +15,7 @@ use crate::ui::args::Global;
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
     /// All metadata members and how they are
+    #[command(visible_alias = "ls")]
     List,
     /// Take a metadata member into the cluster
     Add {

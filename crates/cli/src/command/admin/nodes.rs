@@ -35,6 +35,7 @@ pub(crate) struct WaitArgs {
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
     /// All storage nodes and how they are
+    #[command(visible_alias = "ls")]
     List,
     /// Take a storage node into the cluster and give it its share
     ///
@@ -114,7 +115,7 @@ pub(crate) enum LayoutCommand {
         admin: KeyArgs,
         /// Also where nothing moves: the layout in force is then signed by this administrator, and who
         /// signed it before can be taken out
-        #[arg(long)]
+        #[arg(long = "re-sign", alias = "anew")]
         anew: bool,
         #[command(flatten)]
         wait: WaitArgs,

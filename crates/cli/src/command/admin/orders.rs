@@ -13,55 +13,63 @@ use crate::ui::args::Global;
 use crate::ui::exit::Waits;
 use crate::ui::sizes;
 
-/// `coffer order`
+/// `coffer order`, the previous spelling of `cluster set`, `quota set` and `user`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum OrderCommand {
-    /// How long what was deleted can be restored
-    Retention {
-        /// Such as 30d, 12h or 0s
-        time: String,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// How many bytes a user may store
+    /// Same as `coffer cluster set retention`
+    Retention(RetentionArgs),
+    /// Same as `coffer quota set`
     Quota {
-        /// The user; left out: every user that has no quota of their own
+        /// The user [default: all users without an individual quota]
         #[arg(long)]
         user: Option<String>,
-        /// Bytes, also with K, M, G or T behind; `none` lifts the limit
+        /// The limit, such as 500M or 1.5G, or `none`
         bytes: String,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Whether anybody can register, or an invite is needed
-    Registration {
-        /// Who can
-        who: Registration,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// End all sessions of a user, who cannot log in again until `resume`
-    Suspend {
-        /// The user
-        user: String,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// Let a user log in again who was suspended
-    Resume {
-        /// The user
-        user: String,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// Make an invite, with which one user can register
-    Invite {
-        /// How long it counts
-        #[arg(long, default_value = "7d")]
-        expires: String,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
+    /// Same as `coffer cluster set registration`
+    Registration(RegistrationArgs),
+    /// Same as `coffer user suspend`
+    Suspend(UserArgs),
+    /// Same as `coffer user resume`
+    Resume(UserArgs),
+    /// Same as `coffer user invite`
+    Invite(InviteArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RetentionArgs {
+    /// The retention period, such as 30d, 2w, 12h or 0s
+    #[arg(value_name = "DURATION")]
+    time: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RegistrationArgs {
+    /// Who can register
+    who: Registration,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UserArgs {
+    /// The user name
+    user: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InviteArgs {
+    /// How long the invite is valid
+    #[arg(long, default_value = "7d", value_name = "DURATION")]
+    expires: String,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 /// Who can register.
@@ -76,7 +84,7 @@ pub(crate) enum Registration {
 /// `coffer order`
 pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
     match command {
-        OrderCommand::Retention { time, admin } => {
+        OrderCommand::Retention(RetentionArgs { time, admin }) => {
             let ms = milliseconds(&time)?;
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::Retention { ms }, None).await?;
@@ -96,7 +104,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             operator.told(&format!("quota of {whose}: {bytes}"));
             Ok(())
         }
-        OrderCommand::Registration { who, admin } => {
+        OrderCommand::Registration(RegistrationArgs { who, admin }) => {
             let mut operator = Operator::new(&global, admin).await?;
             let open = who == Registration::Open;
             if operator.cluster.descriptor().open_registration != open {
@@ -106,9 +114,13 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             operator.told(text);
             Ok(())
         }
-        OrderCommand::Suspend { user, admin } => suspend(&global, &user, true, admin).await,
-        OrderCommand::Resume { user, admin } => suspend(&global, &user, false, admin).await,
-        OrderCommand::Invite { expires, admin } => {
+        OrderCommand::Suspend(UserArgs { user, admin }) => {
+            suspend(&global, &user, true, admin).await
+        }
+        OrderCommand::Resume(UserArgs { user, admin }) => {
+            suspend(&global, &user, false, admin).await
+        }
+        OrderCommand::Invite(InviteArgs { expires, admin }) => {
             let ms = milliseconds(&expires)?;
             let mut operator = Operator::new(&global, admin).await?;
             let (secret, carried) = invite(&mut operator, ms).await?;

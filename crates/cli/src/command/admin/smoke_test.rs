@@ -48,7 +48,7 @@ pub(crate) struct TryArgs {
     #[arg(long, value_name = "FILE")]
     account: PathBuf,
     /// The folder with an administrator's key, to invite the account where registration is not open
-    #[arg(long, value_name = "DIR", env = "COFFER_ADMIN")]
+    #[arg(long = "admin-key", alias = "admin", value_name = "DIR", env = "COFFER_ADMIN")]
     admin: Option<PathBuf>,
 }
 

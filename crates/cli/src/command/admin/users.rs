@@ -1,12 +1,38 @@
-//! `coffer users`
+//! `coffer user`
 
 use anyhow::Result;
 use coffer_proto::v1::RegisteredUser;
 use serde_json::{Value, json};
 
-use crate::command::admin::{KeyArgs, Operator};
+use crate::command::Command;
+use crate::command::admin::orders::{InviteArgs, UserArgs};
+use crate::command::admin::{KeyArgs, Operator, OrderCommand};
 use crate::context::Console;
 use crate::ui::output::{self, size_text};
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum UserCommand {
+    /// List users and groups with their usage and quotas
+    #[command(visible_alias = "ls")]
+    List(Users),
+    /// Create an invite that lets one user register
+    Invite(InviteArgs),
+    /// Revoke a user's sessions and block further logins
+    Suspend(UserArgs),
+    /// Allow a suspended user to log in again
+    Resume(UserArgs),
+}
+
+impl From<UserCommand> for Command {
+    fn from(command: UserCommand) -> Self {
+        match command {
+            UserCommand::List(args) => Self::Users(args),
+            UserCommand::Invite(args) => Self::Order(OrderCommand::Invite(args)),
+            UserCommand::Suspend(args) => Self::Order(OrderCommand::Suspend(args)),
+            UserCommand::Resume(args) => Self::Order(OrderCommand::Resume(args)),
+        }
+    }
+}
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Users {

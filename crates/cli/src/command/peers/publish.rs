@@ -25,7 +25,7 @@ pub(crate) struct Publish {
     /// A file or directory that you own or have the admin role for
     path: String,
     /// What people read about it in a search
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long = "description", alias = "about", value_name = "TEXT")]
     about: Option<String>,
     /// Move it instead of copying it
     #[arg(long = "move")]

@@ -56,6 +56,7 @@ pub(crate) enum GroupCommand {
         group: String,
     },
     /// List the groups that you are in
+    #[command(visible_alias = "ls")]
     List,
 }
 

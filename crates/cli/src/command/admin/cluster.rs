@@ -1,0 +1,59 @@
+//! `coffer cluster`: creating a cluster, and its settings.
+
+use clap::Subcommand;
+
+use crate::command::Command;
+use crate::command::admin::OrderCommand;
+use crate::command::admin::join::{JoinCommand, PolicyArgs};
+use crate::command::admin::orders::{RegistrationArgs, RetentionArgs};
+use crate::provision::machines::{AddMachineArgs, InitArgs, RenewArgs};
+
+/// `coffer cluster`
+#[derive(Debug, Subcommand)]
+pub(crate) enum ClusterCommand {
+    /// Generate the keys and configuration for a new cluster of several machines
+    Init(InitArgs),
+    /// Issue new certificates, valid for one year, for all machines
+    ///
+    /// The certificates are written to the `certificates` subdirectory of --dir and use the machines' existing keys.
+    /// Copy them to each machine; the servers reload them within seconds.
+    RenewCerts(RenewArgs),
+    /// Generate the directory for an additional machine, with a storage node and a gateway
+    ///
+    /// Copy the directory to the machine, start its servers, then run `coffer node add`.
+    AddMachine(AddMachineArgs),
+    /// Change a cluster-wide setting
+    #[command(subcommand)]
+    Set(Setting),
+    /// Show or set the policy for replacing lost servers automatically
+    ///
+    /// With a policy, a storage node or metadata member that has an empty volume and the join token replaces one that
+    /// has been unreachable for long enough, if a majority of the members agrees. Without options, shows the policy.
+    AutoReplace(PolicyArgs),
+}
+
+/// `coffer cluster set`
+#[derive(Debug, Subcommand)]
+pub(crate) enum Setting {
+    /// Set how long deleted files can be restored
+    Retention(RetentionArgs),
+    /// Set whether registration requires an invite
+    Registration(RegistrationArgs),
+}
+
+impl From<ClusterCommand> for Command {
+    fn from(command: ClusterCommand) -> Self {
+        match command {
+            ClusterCommand::Init(args) => Self::Found(args.into()),
+            ClusterCommand::RenewCerts(args) => Self::Found(args.into()),
+            ClusterCommand::AddMachine(args) => Self::Found(args.into()),
+            ClusterCommand::Set(Setting::Retention(args)) => {
+                Self::Order(OrderCommand::Retention(args))
+            }
+            ClusterCommand::Set(Setting::Registration(args)) => {
+                Self::Order(OrderCommand::Registration(args))
+            }
+            ClusterCommand::AutoReplace(args) => Self::Join(JoinCommand::Policy(args)),
+        }
+    }
+}
