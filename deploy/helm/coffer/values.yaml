@@ -75,11 +75,11 @@ authority:
     duration: 8760h
     # Renew the CA this long before expiry.
     renewBefore: 2920h
-  # Allow registration without an invite. After bootstrap, use `coffer order registration`. Upgrades reject `false`
-  # while registration is open.
+  # Allow registration without an invite. After bootstrap, use `coffer cluster set registration`. Upgrades reject
+  # `false` while registration is open.
   openRegistration: false
   # How long a server must be unreachable before a pod with a new volume replaces it. Empty: never. After bootstrap, use
-  # `coffer join policy`.
+  # `coffer cluster auto-replace`.
   replaceAfter: 10m
   # Lifetime of pod certificates. Pods renew them at least every ten minutes.
   certificateLife: 30d

@@ -5,15 +5,15 @@
 {{- define "coffer.founding" -}}
 {{- $authority := .Values.authority -}}
 {{- $registration := ternary "open" "invited" $authority.openRegistration -}}
-{{- $policy := ternary (printf "--silent %s" $authority.replaceAfter) "--off" (ne $authority.replaceAfter "") -}}
+{{- $policy := ternary (printf "--after %s" $authority.replaceAfter) "--off" (ne $authority.replaceAfter "") -}}
 {{- $weight := int .Values.storage.weight -}}
 {{- $founding := dict
   "authority.openRegistration" (dict
     "value" (toString $authority.openRegistration)
-    "instead" (printf "Run `coffer order registration %s --admin coffer-admin`" $registration))
+    "instead" (printf "Run `coffer cluster set registration %s --admin-key coffer-admin`" $registration))
   "authority.replaceAfter" (dict
     "value" $authority.replaceAfter
-    "instead" (printf "Run `coffer join policy %s --admin coffer-admin`" $policy))
+    "instead" (printf "Run `coffer cluster auto-replace %s --admin-key coffer-admin`" $policy))
   "administrator.existingSecret" (dict
     "value" .Values.administrator.existingSecret
     "instead" "Change administrators with `coffer admin add` and `coffer admin remove`. The Secret must hold the key of a current administrator")
@@ -28,7 +28,7 @@
     "instead" "The port is part of each member's address and cannot be changed: restore the previous value")
   "storage.weight" (dict
     "value" (toString $weight)
-    "instead" (printf "Run `coffer node set ID --weight %d --admin coffer-admin` for each storage node, then `coffer layout apply --admin coffer-admin`" $weight))
+    "instead" (printf "Run `coffer node set ID --weight %d --admin-key coffer-admin` for each storage node, then `coffer layout apply --admin-key coffer-admin`" $weight))
 -}}
 {{- /* Claim templates are immutable. The value is reduced to characters that upgrade.confirmed accepts. */ -}}
 {{- range $component := tuple "authority" "metadata" "storage" -}}

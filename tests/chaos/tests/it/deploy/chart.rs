@@ -103,7 +103,7 @@ impl Alice {
     }
 
     fn is_well(&self) -> bool {
-        self.run(&["status"]).stdout.starts_with(b"everything is well")
+        self.run(&["status"]).stdout.starts_with(b"healthy: ")
     }
 
     async fn session(&self, client: &str) -> Session {
@@ -161,7 +161,7 @@ impl Release {
         wait_for("everything to be well, seen from within a gateway", || {
             self.kubernetes.step()?;
             let told = self.kubernetes.pod(GATEWAY)?.exec(&["status"])?;
-            Ok(told.stdout.starts_with(b"everything is well").then_some(()))
+            Ok(told.stdout.starts_with(b"healthy: ").then_some(()))
         })
         .unwrap();
     }
@@ -252,7 +252,7 @@ fn the_rendered_chart_runs() {
 
     let refused = release.is_refused(&["metadata.members=1", "authority.openRegistration=true"]);
     assert!(refused.contains("coffer-metadata-1, coffer-metadata-2"), "{refused}");
-    assert!(refused.contains("coffer order registration open"), "{refused}");
+    assert!(refused.contains("coffer cluster set registration open"), "{refused}");
     let secret = release.kubernetes.api.swap_secret("coffer-secrets", None);
     let refused = release.is_refused(&[]);
     assert!(refused.contains("the Secret coffer-secrets is missing"), "{refused}");
