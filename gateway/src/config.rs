@@ -10,34 +10,37 @@ use coffer_service::grpc::server::Origin;
 use coffer_service::tls::TlsFiles;
 
 /// What the pages that may call are named by.
-const WEB_ORIGINS: &str = "a list of origins as browsers say them, such as [\"https://files.example.org\"]: \
-                           without a path, and with a port only where it is not the usual one";
+const WEB_ORIGINS: &str =
+    "a list of origins, such as [\"https://files.example.org\"], without a path or a default port";
 
 /// What a gateway reads at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where clients connect.
+    /// `listen`: Accepts client connections.
     pub listen: SocketAddr,
-    /// The signed cluster descriptor.
+    /// `descriptor`: The first signed cluster descriptor.
     pub descriptor: PathBuf,
-    /// The file of the descriptors after the first, where the members of the first one may be gone; left out: there
-    /// are none.
+    /// `successors`: Later descriptors. Needed if the first one's members are gone.
     pub successors: Option<PathBuf>,
-    /// Where members are now that the descriptor in force names at former addresses.
+    /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
-    /// Certificate and key, and the cluster's authority.
+    /// `tls.ca`: Trusted CA certificates (PEM).
+    ///
+    /// `tls.certificate`: This server's certificate (PEM).
+    ///
+    /// `tls.key`: Its private key (PEM).
     pub tls: TlsFiles,
-    /// How many chunk bytes may be under way at a time; left out: 96 MiB.
+    /// `in_flight_bytes`: Limit on chunk data in flight.
     pub in_flight_bytes: u64,
-    /// Where health and metrics, and nothing else, are served without TLS; left out: nowhere.
+    /// `health_listen`: Serves health and metrics, without TLS.
     pub health_listen: Option<SocketAddr>,
-    /// The file of the audit log; left out: none is written.
+    /// `audit_log`: Local audit log file.
     pub audit_log: Option<PathBuf>,
-    /// Proxies for HTTP before the gateway, whose `x-forwarded-for` says where a request came from.
+    /// `trusted_proxies`: Networks (CIDR) of HTTP proxies whose `x-forwarded-for` header is trusted.
     pub trusted_proxies: Vec<Network>,
-    /// Pages that browsers let call this gateway, by gRPC-Web; none: it serves gRPC alone.
+    /// `web_origins`: Browser origins allowed to use gRPC-Web. Empty disables gRPC-Web.
     pub web_origins: Vec<Origin>,
-    /// Where clients on the local network find this gateway, which is announced there; left out: it is not.
+    /// `announce`: Address to announce on the local network by multicast DNS.
     pub announce: Option<String>,
 }
 

@@ -16,43 +16,43 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// What a metadata member needs to know.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `listen`: where gRPC is served, with certificates on both sides.
+    /// `listen`: Accepts connections from other servers (mutual TLS).
     pub listen: SocketAddr,
-    /// `health_listen`: where health and metrics, and nothing else, are served without TLS; left out:
-    /// nowhere.
+    /// `health_listen`: Serves health and metrics, without TLS.
     pub health_listen: Option<SocketAddr>,
-    /// `data_dir`: the member's volume.
+    /// `data_dir`: Data directory.
     pub data_dir: PathBuf,
-    /// `descriptor`: the file of the signed first descriptor.
+    /// `descriptor`: The first signed cluster descriptor.
     pub descriptor: PathBuf,
-    /// `successors`: the file of the descriptors after the first, for a member that is not named in the
-    /// first; left out: there are none.
+    /// `successors`: Later descriptors. Needed if this member is not in the first.
     pub successors: Option<PathBuf>,
-    /// `audit_log`: the file of the audit log; left out: none is written.
+    /// `audit_log`: Local audit log file.
     pub audit_log: Option<PathBuf>,
-    /// `layout`: the file of the signed first layout.
+    /// `layout`: The first signed layout.
     pub layout: PathBuf,
-    /// `opaque_setup`: the file of the secrets for login, the same on all members, mode 0600.
+    /// `opaque_setup`: The login secret. Must be identical on all members and have mode 0600.
     pub opaque_setup: PathBuf,
-    /// `bootstrap`: whether this member forms the group at its first start. Set it on exactly one.
+    /// `bootstrap`: Create the Raft group at first start. Set on exactly one member.
     pub bootstrap: bool,
-    /// `tls.ca`, `tls.certificate`, `tls.key`: PEM files.
+    /// `tls.ca`: Trusted CA certificates (PEM).
+    ///
+    /// `tls.certificate`: This server's certificate (PEM).
+    ///
+    /// `tls.key`: Its private key (PEM).
     pub tls: TlsFiles,
-    /// `join_token_file`: the file of the join token, with which a member on a new volume asks for the place of
-    /// one whose volume is lost; left out: it does not.
+    /// `join_token_file`: Join token, which lets an empty volume replace a lost server.
     pub join_token_file: Option<PathBuf>,
-    /// `replaces`: the id or the address of the lost one; needed with `join_token_file`.
+    /// `replaces`: ID or address of the lost member. Required with `join_token_file`.
     pub replaces: Option<String>,
-    /// `moved`: where other members are now that the descriptor in force names at former addresses.
+    /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
-    /// `wait_until_named`: whether a member that no descriptor names yet waits until an administrator has taken it
-    /// in; it ends otherwise.
+    /// `wait_until_named`: If not in the descriptor, wait to be added instead of exiting.
     pub wait_until_named: bool,
-    /// `audit.keep`: how long the cluster's audit log is kept, as far as there is room.
+    /// `audit.keep`: Retention of the cluster audit log, space permitting.
     pub audit_keep: Duration,
-    /// `timing.*`.
+    /// The `timing` table.
     pub timing: Timing,
-    /// `log.*`.
+    /// The `log` table.
     pub log: LogLimits,
 }
 
@@ -60,9 +60,9 @@ pub struct Config {
 /// that was away for a while catches up from; who was away longer gets the whole state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LogLimits {
-    /// `log.entries_max`: in entries, of up to 64 bundles each.
+    /// `log.entries_max`: Raft log length at which the older half is removed.
     pub entries_max: u64,
-    /// `log.bytes_max`: in bytes.
+    /// `log.bytes_max`: Raft log size at which the older half is removed.
     pub bytes_max: u64,
 }
 
@@ -74,16 +74,15 @@ impl LogLimits {
 /// How fast things go. The defaults suit one data centre.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
-    /// `timing.heartbeat`: how often a leader says that it is there. It is also the most an append to
-    /// another member may take before it is tried again.
+    /// `timing.heartbeat`: Leader heartbeat interval, and the timeout of an append.
     pub heartbeat: Duration,
-    /// `timing.election_min`: the shortest silence after which a member campaigns.
+    /// `timing.election_min`: Minimum election timeout. At least twice `timing.heartbeat`.
     pub election_min: Duration,
-    /// `timing.election_max`: the longest.
+    /// `timing.election_max`: Maximum election timeout. Greater than the minimum.
     pub election_max: Duration,
-    /// `timing.tick`: how old log time may be when work comes.
+    /// `timing.tick`: Maximum age of log time when a request arrives.
     pub tick: Duration,
-    /// `timing.step_down`: how long a leader that stops waits for another one to lead.
+    /// `timing.step_down`: How long a stopping leader waits for a successor.
     pub step_down: Duration,
 }
 
@@ -108,7 +107,7 @@ impl Config {
         let (join_token_file, replaces) =
             (reader.optional_path("join_token_file"), reader.optional_string("replaces"));
         if join_token_file.is_some() && replaces.is_none() {
-            reader.fault("replaces", "the id or the address of the member to replace");
+            reader.fault("replaces", "the ID or address of the member to replace");
         }
         Self {
             listen: reader.socket_addr("listen"),
@@ -163,23 +162,23 @@ fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }
 
-fn read_timing(reader: &Reader<'_>) -> Timing {
+fn read_timing(timing: &Reader<'_>) -> Timing {
     let ms = |default: Duration| u64::try_from(default.as_millis()).unwrap_or(u64::MAX);
     let standard = Timing::STANDARD;
-    let timing = Timing {
-        heartbeat: reader.duration_ms("heartbeat", 10..=10_000, ms(standard.heartbeat)),
-        election_min: reader.duration_ms("election_min", 50..=60_000, ms(standard.election_min)),
-        election_max: reader.duration_ms("election_max", 100..=120_000, ms(standard.election_max)),
-        tick: reader.duration_ms("tick", 100..=60_000, ms(standard.tick)),
-        step_down: reader.duration_ms("step_down", 0..=60_000, ms(standard.step_down)),
+    let read = Timing {
+        heartbeat: timing.duration_ms("heartbeat", 10..=10_000, ms(standard.heartbeat)),
+        election_min: timing.duration_ms("election_min", 50..=60_000, ms(standard.election_min)),
+        election_max: timing.duration_ms("election_max", 100..=120_000, ms(standard.election_max)),
+        tick: timing.duration_ms("tick", 100..=60_000, ms(standard.tick)),
+        step_down: timing.duration_ms("step_down", 0..=60_000, ms(standard.step_down)),
     };
-    if timing.election_min < timing.heartbeat * 2 {
-        reader.fault("election_min", "at least twice timing.heartbeat");
+    if read.election_min < read.heartbeat * 2 {
+        timing.fault("election_min", "at least twice timing.heartbeat");
     }
-    if timing.election_max <= timing.election_min {
-        reader.fault("election_max", "more than timing.election_min");
+    if read.election_max <= read.election_min {
+        timing.fault("election_max", "more than timing.election_min");
     }
-    timing
+    read
 }
 
 #[cfg(test)]

@@ -15,76 +15,68 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// What a storage node reads at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// `listen`: where gateways and siblings connect.
+    /// `listen`: Accepts connections from gateways and other nodes.
     pub listen: SocketAddr,
-    /// `advertise`: `host:port` under which others reach this node.
+    /// `advertise`: Address at which other servers reach this node.
     pub advertise: String,
-    /// `clients`: where clients may bring their tickets and chunks themselves; left out: they go through
-    /// gateways.
+    /// The `clients` table. Without it, clients transfer chunks through gateways.
     pub clients: Option<ClientPort>,
-    /// `data_dir`: the node's volume.
+    /// `data_dir`: Data directory.
     pub data_dir: PathBuf,
-    /// `descriptor`: the file of the signed cluster descriptor.
+    /// `descriptor`: The first signed cluster descriptor.
     pub descriptor: PathBuf,
-    /// `tls.ca`, `tls.certificate`, `tls.key`: PEM files.
+    /// `tls.ca`: Trusted CA certificates (PEM).
+    ///
+    /// `tls.certificate`: This server's certificate (PEM).
+    ///
+    /// `tls.key`: Its private key (PEM).
     pub tls: TlsFiles,
-    /// `capacity`: how many bytes of chunks the node offers to keep, by default 1 TiB; more are refused.
+    /// `capacity`: Limit on stored chunk data. Further uploads are rejected.
     pub capacity_bytes: u64,
-    /// `segment_bytes`: the size of the files chunks are kept in, by default 64 MiB.
+    /// `segment_bytes`: Size of the files that hold chunks.
     pub segment_bytes: u64,
-    /// `report_every`: how often the node reports to the metadata group, by default every 3 s.
+    /// `report_every`: Interval between reports to the metadata members.
     pub report_every: Duration,
-    /// `poll_every`: how often it asks for newly committed chunks, by default every 0.5 s.
+    /// `poll_every`: Interval between polls for newly committed chunks.
     pub poll_every: Duration,
-    /// `settle`: how long a committed chunk may still be on its way before it is fetched from a
-    /// sibling; by default 3 s.
+    /// `settle`: Delay before fetching a missing committed chunk from another node.
     pub settle: Duration,
-    /// `hold`: for how long the node promises to keep a chunk that no commit names yet; what takes longer
-    /// from its chunks to its commit sends them again. By default 1 h.
+    /// `hold`: How long uncommitted chunks are kept. Slower uploads resend them.
     pub hold: Duration,
-    /// `compare_every`: how often all that is kept is compared with all that commits have named; that is
-    /// also done at each start and when the layout changes. By default every 6 h.
+    /// `compare_every`: Interval between full comparisons with the committed chunk references.
     pub compare_every: Duration,
-    /// `scrub_every`: how long it takes at least to read everything back once and check it, by default 7 days.
+    /// `scrub_every`: Minimum duration of a scrub pass, which verifies all stored data.
     pub scrub_every: Duration,
-    /// `scrub_bytes_per_second`: how fast it is read at most, by default 20 MiB.
+    /// `scrub_bytes_per_second`: Scrub rate limit.
     pub scrub_bytes_per_second: u64,
-    /// `compact_every`: how often it is looked whether segments are worth compacting; more often while
-    /// the disk is full. By default every hour.
+    /// `compact_every`: Compaction check interval. Shorter while the disk is full.
     pub compact_every: Duration,
-    /// `compact_dead_percent`: how much of a segment has to be dead for it to be compacted; while the
-    /// disk is full, 5 are enough. By default 50.
+    /// `compact_dead_percent`: Percentage of garbage at which a segment is compacted; 5 while the disk is full.
     pub compact_dead_percent: u64,
-    /// `compact_bytes_per_second`: how fast what is still good is written anew at most, by default
-    /// 20 MiB.
+    /// `compact_bytes_per_second`: Compaction rate limit.
     pub compact_bytes_per_second: u64,
-    /// `health_listen`: where health and metrics, and nothing else, are served without TLS; left out:
-    /// nowhere.
+    /// `health_listen`: Serves health and metrics, without TLS.
     pub health_listen: Option<SocketAddr>,
-    /// `audit_log`: the file of the audit log; left out: none is written.
+    /// `audit_log`: Local audit log file.
     pub audit_log: Option<PathBuf>,
-    /// `join_token_file`: the file of the join token, with which a node on a new volume asks for the place of
-    /// one whose volume is lost; left out: it does not.
+    /// `join_token_file`: Join token, which lets an empty volume replace a lost server.
     pub join_token_file: Option<PathBuf>,
-    /// `replaces`: the id or the address of the lost one; left out: the members choose the one that was
-    /// reached at the same address, or else the only one of the zone that is silent.
+    /// `replaces`: ID or address of the lost node. If unset: the node at this address, or the zone's only unreachable one.
     pub replaces: Option<String>,
-    /// `zone`: this node's zone, in which the members look for the lost node that it replaces.
+    /// `zone`: Zone in which to look for the lost node.
     pub zone: String,
-    /// `moved`: where members are now that the descriptor in force names at former addresses.
+    /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
-    /// `wait_until_named`: whether a node that no descriptor names yet waits until an administrator has taken it
-    /// in; it ends otherwise.
+    /// `wait_until_named`: If not in the descriptor, wait to be added instead of exiting.
     pub wait_until_named: bool,
 }
 
 /// Where a storage node takes calls of clients.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClientPort {
-    /// `clients.listen`: where they connect.
+    /// `clients.listen`: Accepts chunk transfers directly from clients, bypassing gateways.
     pub listen: SocketAddr,
-    /// `clients.advertise`: `host:port` under which they reach it; the certificate has to be good for the
-    /// host.
+    /// `clients.advertise`: Address that clients use. The certificate must cover its host.
     pub advertise: String,
 }
 

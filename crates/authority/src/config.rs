@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coffer_service::config::{ConfigError, Reader, read};
 
-use crate::names::{NamesOf, Pattern};
+use crate::names::NamesOf;
 
 const DAY_MS: u64 = 86_400_000;
 /// As `coffer join policy` has it.
@@ -15,58 +15,62 @@ const SILENT_MS: std::ops::RangeInclusive<u64> = 5_000..=30 * DAY_MS;
 /// The configuration of the authority.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where it listens.
+    /// `listen`: Accepts enrolment requests.
     pub listen: SocketAddr,
-    /// Where it serves health and metrics.
+    /// `health_listen`: Serves health and metrics, without TLS.
     pub health_listen: Option<SocketAddr>,
-    /// Its volume.
+    /// `data_dir`: Data directory.
     pub data_dir: PathBuf,
-    /// The audit log.
+    /// `audit_log`: Local audit log file.
     pub audit_log: Option<PathBuf>,
-    /// The certificates that are trusted, PEM; the first one is in the first descriptor.
+    /// `ca`: Trusted CA certificates (PEM). The first goes into the first descriptor.
     pub ca: PathBuf,
-    /// The certificate by which it issues, and what leads from it to a trusted one, PEM.
+    /// `issuer`: The issuing certificate and its chain (PEM).
     pub issuer: PathBuf,
-    /// The key of that certificate, PEM.
+    /// `key`: The issuing certificate's private key (PEM).
     pub key: PathBuf,
-    /// The join token.
+    /// `join_token_file`: The token that servers need to enrol.
     pub join_token_file: PathBuf,
-    /// The folder with the administrator's key. It is needed until the cluster is founded.
+    /// `administrator`: Administrator key directory. Needed until bootstrap completes.
     pub administrator: Option<PathBuf>,
-    /// Its own host names.
+    /// `names`: The authority's own host names.
     pub names: Vec<String>,
-    /// The addresses of the founding members.
+    /// `members`: Addresses of the 1, 3, 5 or 7 initial metadata members.
     pub members: Vec<String>,
-    /// The addresses of the founding storage nodes.
+    /// `nodes`: Addresses of the initial storage nodes; at least 2.
     pub nodes: Vec<String>,
-    /// Whether anybody may register.
+    /// `open_registration`: Allow registration without an invite. Applies only at bootstrap.
     pub open_registration: bool,
-    /// For how long a process has to be silent before one on a new volume takes its place; none: never.
+    /// `replace_after`: Allow replacing a server that has been unreachable this long. Applies only at bootstrap.
     pub replace_after: Option<Duration>,
-    /// How long certificates count.
+    /// `certificate_life`: Validity of issued certificates.
     pub certificate_life: Duration,
-    /// Which names the certificates of each role may have.
+    /// `names_of.metadata`: Host names that metadata members may request.
+    ///
+    /// `names_of.storage`: Host names that storage nodes may request.
+    ///
+    /// `names_of.gateway`: Host names that gateways may request. In all three lists, a label may be `*`.
     pub names_of: NamesOf,
 }
 
 /// The configuration of a process that applies.
 #[derive(Clone, Debug)]
 pub struct EnrolConfig {
-    /// Where the authority is.
+    /// `authority`: The authority's address.
     pub authority: String,
-    /// The certificates that are trusted until the authority has told of others.
+    /// `ca`: CA certificates to trust until the authority sends others (PEM).
     pub ca: PathBuf,
-    /// The join token.
+    /// `join_token_file`: The join token.
     pub join_token_file: PathBuf,
-    /// Where descriptor, layout and `tls/` are put.
+    /// `dir`: Where to write the descriptor, the layout and `tls/`.
     pub dir: PathBuf,
-    /// The host names of the process.
+    /// `names`: Host names for this server's certificate.
     pub names: Vec<String>,
-    /// Where it is reached; not for a gateway.
+    /// `address`: This server's `host:port`. Omit for a gateway.
     pub address: String,
-    /// Its zone.
+    /// `zone`: A storage node's failure domain.
     pub zone: String,
-    /// Its weight.
+    /// `weight`: A storage node's relative share of the data.
     pub weight: u32,
 }
 
@@ -82,12 +86,10 @@ pub fn read_enrol_config(file: &Path) -> Result<EnrolConfig, ConfigError> {
 
 impl Config {
     fn read(reader: &Reader<'_>) -> Self {
-        let patterns = |names_of: &Reader<'_>, role: &str| {
-            names_of.list_of_parsed::<Pattern>(role, "host names, whose labels may be *")
-        };
+        let patterns = "a list of host names, in which a label may be *";
         let replace_after = reader
-            .optional_string("replace_after")
-            .map(|_| reader.duration_ms("replace_after", SILENT_MS, 600_000));
+            .has("replace_after")
+            .then(|| reader.duration_ms("replace_after", SILENT_MS, 600_000));
         let config = Self {
             listen: reader.socket_addr("listen"),
             health_listen: reader.optional_parsed("health_listen", "an IP address and a port"),
@@ -109,21 +111,21 @@ impl Config {
                 30 * DAY_MS,
             ),
             names_of: reader.table("names_of", |names_of| NamesOf {
-                member: patterns(names_of, "metadata"),
-                node: patterns(names_of, "storage"),
-                gateway: patterns(names_of, "gateway"),
+                member: names_of.list_of_parsed("metadata", patterns),
+                node: names_of.list_of_parsed("storage", patterns),
+                gateway: names_of.list_of_parsed("gateway", patterns),
             }),
         };
         if config.names.is_empty() {
             reader.fault("names", "the host names of the authority");
         }
         if !matches!(config.members.len(), 1 | 3 | 5 | 7) {
-            reader.fault("members", "the addresses of 1, 3, 5 or 7 founding members");
+            reader.fault("members", "the addresses of 1, 3, 5 or 7 initial metadata members");
         }
         if config.nodes.len() < 2 {
             reader.fault(
                 "nodes",
-                "the addresses of at least 2 founding storage nodes: content is always kept on two",
+                "the addresses of at least 2 initial storage nodes, because every chunk is stored on two",
             );
         }
         config

@@ -3,6 +3,7 @@
 #![cfg(test)]
 #![allow(clippy::unwrap_used)]
 
+mod configuration;
 mod crates;
 mod layers;
 mod promises;
