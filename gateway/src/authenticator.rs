@@ -36,8 +36,9 @@ impl Authenticator {
         let value = request
             .metadata()
             .get_bin(PROOF_HEADER)
-            .ok_or_else(|| refused("this call needs a session: log in first"))?;
-        let bytes = value.to_bytes().map_err(|_| refused("the session proof is not base64"))?;
+            .ok_or_else(|| refused("this call requires a session; log in first"))?;
+        let bytes =
+            value.to_bytes().map_err(|_| refused("the session proof is not valid base64"))?;
         let now = now_unix_ms();
         let known = self.verified.get(bytes.as_ref()).filter(|it| now < it.expires_unix_ms);
         let verified = match known {

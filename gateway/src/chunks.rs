@@ -77,7 +77,7 @@ impl Chunks {
                 if let Err(error) = self.cluster.refresh().await {
                     tracing::debug!(%error, "the cluster did not say where its nodes are");
                 }
-                let message = "the chunks are placed elsewhere now; try again";
+                let message = "the storage layout has changed; try again";
                 status_with_retry(Code::Unavailable, "LAYOUT_CHANGED", message, &[], OVERLOAD_PAUSE)
             }
         }
@@ -92,7 +92,7 @@ impl Chunks {
 fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
-        let message = "too much is under way here; try again in a moment";
+        let message = "the gateway is overloaded; try again shortly";
         status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], OVERLOAD_PAUSE)
     })
 }
@@ -103,11 +103,14 @@ fn invalid(reason: &'static str, message: &str) -> Status {
 
 fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     if ids.len() > most {
-        return Err(invalid("TOO_MANY_CHUNKS", &format!("one call names at most {most} chunks")));
+        return Err(invalid(
+            "TOO_MANY_CHUNKS",
+            &format!("at most {most} chunks are allowed per call"),
+        ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
         ids.iter().map(|id| ChunkId::try_from(id.as_ref())).collect();
-    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk id has 32 bytes"))
+    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
 }
 
 #[tonic::async_trait]
@@ -122,7 +125,10 @@ impl ChunkService for Chunks {
         let pb::PutChunksRequest { ticket, chunks, .. } = request.into_inner();
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
-            return Err(invalid("TOO_MANY_CHUNKS", "one call takes at most 256 chunks and 4 MiB"));
+            return Err(invalid(
+                "TOO_MANY_CHUNKS",
+                "at most 256 chunks and 4 MiB are allowed per call",
+            ));
         }
         let room = Arc::new(self.room(bytes)?);
         if is_remote {

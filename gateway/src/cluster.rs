@@ -55,7 +55,8 @@ impl Cluster {
     /// The view, once there is one.
     pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
         self.view.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or_else(|| {
-            let message = "the cluster has no layout yet, or no member answers; try again";
+            let message =
+                "the cluster has no layout yet, or no metadata member is reachable; try again";
             status(Code::Unavailable, "NOT_READY", message, &[])
         })
     }
@@ -98,7 +99,7 @@ impl Cluster {
         let followed = Arc::new(followed);
         let descriptor = &followed.descriptor;
         if descriptor.number > known_number {
-            tracing::info!(number = descriptor.number, "another descriptor is in force");
+            tracing::info!(number = descriptor.number, "descriptor updated");
             self.members.follow(&descriptor.members);
             let mut known = self.followed.write().unwrap_or_else(PoisonError::into_inner);
             *known = Arc::clone(&followed);
@@ -121,7 +122,7 @@ impl Cluster {
             let expected = peer("storage", *id.as_bytes());
             let host = host_of(&node.address);
             let Ok(channel) = self.channels.channel_to(&node.address, host, &expected) else {
-                tracing::warn!(node = %id, address = node.address, "unusable node address");
+                tracing::warn!(node = %id, address = node.address, "invalid storage node address");
                 continue;
             };
             let in_flight = former.as_ref().and_then(|view| view.node(id)).map_or_else(

@@ -115,7 +115,7 @@ impl Members {
                     connections.into();
                 self.first.forget();
             }
-            Err(error) => tracing::error!(%error, "the descriptor names an unusable address"),
+            Err(error) => tracing::error!(%error, "the descriptor contains an invalid address"),
         }
     }
 
@@ -172,8 +172,7 @@ impl Members {
                 // The proof is of this time by our own clock, so it is the member's that is wrong. It finds
                 // out by itself, or another one leads soon.
                 Err(error) if is_of_another_time(&error) => {
-                    let text =
-                        "the clock of a metadata member is not that of this gateway; try again";
+                    let text = "clock skew between this gateway and a metadata member; try again";
                     last = status(Code::Unavailable, "CLOCKS_DIFFER", text, &[]);
                 }
                 answer => {

@@ -129,7 +129,7 @@ impl PeersService for PeerCalls {
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
         let Ok(watcher) = Arc::clone(&self.watchers).try_acquire_owned() else {
-            let text = "this gateway has as many streams as it can take; try another one";
+            let text = "this gateway has reached its stream limit; try another gateway";
             let code = Code::ResourceExhausted;
             return Err(status_with_retry(code, "OVERLOADED", text, &[], WATCHERS_RETRY));
         };

@@ -35,13 +35,13 @@ impl Readiness {
                 () = shutdown.cancelled() => break,
                 () = self.turned(true) => {}
             }
-            tracing::info!("a leader answers: this gateway is ready");
+            tracing::info!("metadata leader reachable; gateway is ready");
             health.set_serving().await;
             tokio::select! {
                 () = shutdown.cancelled() => break,
                 () = self.turned(false) => {}
             }
-            tracing::warn!("no leader answers any more: this gateway is not ready");
+            tracing::warn!("no metadata leader reachable; gateway is not ready");
             health.set_not_serving().await;
         }
         health.set_not_serving().await;

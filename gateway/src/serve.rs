@@ -77,7 +77,7 @@ pub enum Error {
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
     /// A member's address is not one.
-    #[error("the descriptor names an unusable address")]
+    #[error("the descriptor contains an invalid address")]
     Address(#[from] ChannelError),
     /// The address to listen on is taken or not ours.
     #[error("cannot listen on {address}")]
@@ -92,7 +92,7 @@ pub enum Error {
     #[error(transparent)]
     Watch(#[from] WatchError),
     /// Our own description of the API cannot be served.
-    #[error("the API's description is damaged")]
+    #[error("the embedded API descriptor is damaged")]
     Reflection(#[source] tonic_reflection::server::Error),
     /// The server failed.
     #[error("the server failed")]
@@ -139,7 +139,11 @@ fn folder_of(file: &Path) -> PathBuf {
 fn announced(cluster: ClusterId, at: String) -> Option<Announcing> {
     let what = Announcement { cluster, at, server_name: None };
     let announcing = announce(&what, &Reach::Everywhere);
-    announcing.inspect_err(|error| tracing::warn!(%error, "the gateway is not announced")).ok()
+    announcing
+        .inspect_err(
+            |error| tracing::warn!(%error, "cannot announce the gateway on the local network"),
+        )
+        .ok()
 }
 
 /// Runs a gateway until `shutdown`.
@@ -248,7 +252,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .await
         .map_err(Error::Serve)?;
     if let Err(error) = shutdown.drain(DRAIN_TIMEOUT).await {
-        tracing::warn!(%error, "some work did not end in time");
+        tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
     }
     Ok(())
 }

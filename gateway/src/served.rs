@@ -20,7 +20,7 @@ impl AllServed {
     pub(crate) fn shown_in(metrics: &Metrics) -> Result<Self, MetricsError> {
         let all = Self::default();
         let shown = all.clone();
-        let help = "Bytes of content that came in and went out, by API";
+        let help = "Content bytes received and sent, by API";
         metrics.counted("coffer_gateway_bytes_total", help, &["api", "direction"], move || {
             let bytes = [
                 ("sealed", "in", &shown.sealed.taken),

@@ -16,10 +16,10 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
         Code::Internal => (
             Code::InvalidArgument,
             "MALFORMED",
-            "the request is not the message that this call takes",
+            "the request does not match this method's message type",
         ),
         Code::OutOfRange => {
-            let text = "the request is larger than any call takes; use an upload or a stream";
+            let text = "the request is too large; use an upload or a stream";
             (Code::OutOfRange, "CONTENT_TOO_LARGE", text)
         }
         _ => return answer,

@@ -107,7 +107,7 @@ impl Events {
         if let Err(error) = files.append(line, now_ms) {
             self.lost.inc();
             if files.begins_to_fail() {
-                tracing::error!(%error, "the cluster's audit log cannot be written");
+                tracing::error!(%error, "cannot write the cluster audit log");
             }
         }
     }
@@ -119,7 +119,7 @@ impl Events {
             let mut files = self.files(series);
             match files.seal(now_ms) {
                 Ok(seal) => seals.extend(seal.map(String::into_bytes)),
-                Err(error) => tracing::error!(%error, "the cluster's audit log cannot be sealed"),
+                Err(error) => tracing::error!(%error, "cannot seal the cluster audit log"),
             }
             files.prune(now_ms);
         }

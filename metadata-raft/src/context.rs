@@ -169,7 +169,7 @@ impl MemberContext {
     pub(crate) fn not_leader(&self, leader: Option<MemberId>) -> Status {
         let address = leader.and_then(|leader| self.channels.address(leader)).unwrap_or_default();
         let facts = [("leader", address)];
-        let text = "this metadata member does not lead; try again";
+        let text = "this metadata member is not the leader; try again";
         status_with_retry(Code::Unavailable, "NOT_LEADER", text, &facts, ELECTION_RETRY)
     }
 
@@ -180,7 +180,7 @@ impl MemberContext {
             ReadError::Unconfirmed => status_with_retry(
                 Code::Unavailable,
                 "NO_QUORUM",
-                "no majority of the metadata members answers",
+                "a majority of the metadata members is unreachable",
                 &[],
                 ELECTION_RETRY,
             ),
@@ -200,7 +200,7 @@ impl MemberContext {
     /// is for [`authorised`] to say.
     pub(crate) fn proof<T>(&self, request: &Request<T>) -> Result<SessionProof, Status> {
         let header = request.metadata().get_bin(PROOF_HEADER).ok_or_else(|| {
-            session_refused("SESSION_REQUIRED", "this call needs a session: log in")
+            session_refused("SESSION_REQUIRED", "this call requires a session; log in first")
         })?;
         let header = header.to_bytes().map_err(|_| malformed_proof())?;
         if header.len() > PROOF_BYTES_MAX {
@@ -239,7 +239,7 @@ impl MemberContext {
                     self.channels.follow(&self.group);
                 }
             }
-            Err(error) => tracing::warn!(%error, "a process told of a bad descriptor"),
+            Err(error) => tracing::warn!(%error, "a server sent an invalid descriptor"),
         }
     }
 
@@ -258,7 +258,7 @@ impl MemberContext {
             self.heard.note(seat, Instant::now());
         }
         process.ok_or_else(|| {
-            let text = "the descriptor of this cluster does not name the calling process";
+            let text = "the calling server is not in the cluster descriptor";
             let facts = [("number", self.group.descriptor().number.to_string())];
             status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", text, &facts)
         })
@@ -293,7 +293,7 @@ pub(crate) fn authorised(
     note.add(|subject| subject.session = Some(proof.certificate.as_hash().to_string()));
     let principal =
         query::session(tables, &proof.certificate, &proof.key).map_err(store_failed)?.ok_or_else(
-            || session_refused("SESSION_CLOSED", "the session is not open: log in again"),
+            || session_refused("SESSION_CLOSED", "session expired or revoked; log in again"),
         )?;
     note.add(|subject| subject.principal = Some(principal.to_string()));
     Ok(principal)

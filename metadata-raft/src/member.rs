@@ -390,7 +390,7 @@ impl Running {
             let (health, stop) = (health.clone(), tasks.token());
             tasks.spawn("plain health", async move {
                 if let Err(error) = health.serve_plain(listener, stop).await {
-                    tracing::warn!(%error, "health is not served any more");
+                    tracing::warn!(%error, "the health server stopped");
                 }
             });
         }
@@ -564,7 +564,7 @@ impl Running {
             .await;
         match succeeded {
             Ok(_) => tracing::info!("another member leads"),
-            Err(_) => tracing::warn!("no other member took the lead in time"),
+            Err(_) => tracing::warn!("timed out handing over leadership"),
         }
     }
 
@@ -581,7 +581,7 @@ impl Running {
         let _ = self.raft.shutdown().await;
         self.tasks.cancel();
         if let Err(error) = self.tasks.drain(DRAIN_TIMEOUT).await {
-            tracing::warn!(%error, "not all tasks ended in time");
+            tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
         #[cfg(test)]
         drop(self.duties);
@@ -666,7 +666,7 @@ async fn form_group(raft: Raft, greeter: Greeter, stop: CancellationToken) {
         Ok(()) => tracing::info!("the group is formed"),
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         // Where Raft has stopped, the member ends by that.
-        Err(error) => tracing::error!(%error, "the group cannot be formed"),
+        Err(error) => tracing::error!(%error, "cannot initialise the Raft group"),
     }
 }
 

@@ -61,13 +61,11 @@ impl Callers {
     pub(crate) fn both(metrics: &Metrics) -> Result<(Self, Self), MetricsError> {
         let counters = |name, help| metrics.counters(name, help, "caller", ["gateway", "client"]);
         let [gateway_calls, client_calls] =
-            counters("coffer_storage_calls_total", "Chunk calls that were let in, by caller")?;
+            counters("coffer_storage_calls_total", "Chunk calls admitted, by caller")?;
         let [gateway_stored, client_stored] =
-            counters("coffer_storage_put_bytes_total", "Bytes of chunks that were put, by caller")?;
-        let [gateway_served, client_served] = counters(
-            "coffer_storage_get_bytes_total",
-            "Bytes of chunks that were read, by caller",
-        )?;
+            counters("coffer_storage_put_bytes_total", "Chunk bytes written, by caller")?;
+        let [gateway_served, client_served] =
+            counters("coffer_storage_get_bytes_total", "Chunk bytes read, by caller")?;
         let bound = |bytes| Arc::new(Semaphore::new(bytes));
         let bounds = Bounds { in_flight: bound(IN_FLIGHT_BYTES), untaken: bound(UNTAKEN_BYTES) };
         let meters = |calls, stored, served| Meters { calls, stored, served };
@@ -114,7 +112,7 @@ pub(crate) fn shrink(room: &mut Room, bytes: usize) {
 fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
-        let message = "too much is under way here; try again in a moment";
+        let message = "the storage node is overloaded; try again shortly";
         status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], OVERLOAD_PAUSE)
     })
 }

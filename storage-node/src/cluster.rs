@@ -28,11 +28,11 @@ pub(crate) const FOLDER: &str = DESCRIPTORS;
 /// Why something that members said of the cluster was not taken up.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterError {
-    #[error("a member sent a descriptor that the one before it does not vouch for")]
+    #[error("a member sent a descriptor that is not a valid successor of the previous one")]
     Descriptor(#[from] DescriptorError),
-    #[error("a member sent a layout that does not verify")]
+    #[error("a member sent a layout that failed verification")]
     Layout(#[from] LayoutError),
-    #[error("the descriptors' folder cannot be used")]
+    #[error("cannot use the descriptor directory")]
     Folder(#[from] io::Error),
 }
 
@@ -103,7 +103,7 @@ impl Cluster {
                 Err(error) => return Err(error.into()),
             };
             if let Err(error) = step(&mut followed, &bytes, &id) {
-                tracing::warn!(%error, number, "a stored descriptor is damaged; it is asked for again");
+                tracing::warn!(%error, number, "a stored descriptor is damaged; fetching it again");
                 break;
             }
         }
@@ -160,7 +160,7 @@ impl Cluster {
             let next = followed.descriptor.clone();
             // First on the volume: a node that was taken out must not serve again after a restart.
             write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
-            tracing::info!(number = next.number, "another descriptor is in force");
+            tracing::info!(number = next.number, "descriptor updated");
             *self.followed() = followed;
             let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
             view.descriptor = Arc::new(next);

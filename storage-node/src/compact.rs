@@ -86,25 +86,23 @@ impl Meters {
         Ok(Self {
             dead_bytes: metrics.gauge(
                 "coffer_storage_dead_bytes",
-                "Bytes of records that hold nothing any more, as of the last look",
+                "Reclaimable bytes in segments, as of the last check",
             )?,
-            is_full: metrics.gauge(
-                "coffer_storage_full",
-                "1 if the volume has no room for another segment of new chunks",
-            )?,
+            is_full: metrics
+                .gauge("coffer_storage_full", "1 if the volume has no space for another segment")?,
             moved_bytes: [
                 metrics.counter(
                     "coffer_storage_compacted_bytes_total",
-                    "Bytes of chunks that were written anew to give back the room around them",
+                    "Chunk bytes rewritten by compaction",
                 )?,
                 metrics.counter(
                     "coffer_storage_compacted_bytes",
-                    "The same as coffer_storage_compacted_bytes_total",
+                    "Alias of coffer_storage_compacted_bytes_total",
                 )?,
             ],
             given_back: metrics.counter(
                 "coffer_storage_segments_given_back_total",
-                "Segments that were removed since the start",
+                "Segments removed since startup",
             )?,
         })
     }
@@ -138,7 +136,7 @@ impl<D: Disk> Compactor<D> {
                 Ok(given_back) if given_back > 0 => continue,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the store cannot be compacted for now");
+                    tracing::warn!(%error, "compaction failed; will retry");
                     sleep(FAILURE_PAUSE).await;
                 }
             }

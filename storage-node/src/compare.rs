@@ -199,7 +199,7 @@ impl<D: Disk> Comparer<D> {
                     self.schedule.look_every
                 }
                 Err(Failure::Store(error)) => {
-                    tracing::warn!(%error, "the store cannot be compared with what commits have named");
+                    tracing::warn!(%error, "cannot compare the store with the committed chunk references");
                     self.schedule.look_every.max(FAILURE_PAUSE)
                 }
             };
@@ -313,7 +313,7 @@ impl<D: Disk> Comparer<D> {
             .await?;
         self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
         let page = Page::parse(&answer, after.as_ref());
-        page.ok_or_else(|| Status::internal("a member's rows are not in the order of their ids"))
+        page.ok_or_else(|| Status::internal("a member returned rows out of order"))
     }
 
     fn end(&mut self, sweep: Sweep) {

@@ -133,34 +133,35 @@ impl Gauges {
     pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
         let gauge = |name, help| metrics.gauge(name, help);
         Ok(Self {
-            capacity_bytes: gauge("coffer_storage_capacity_bytes", "Bytes this node offers")?,
-            used_bytes: gauge("coffer_storage_used_bytes", "Bytes of chunks that are kept")?,
-            chunks: gauge("coffer_storage_chunks", "Chunks that are kept")?,
+            capacity_bytes: gauge("coffer_storage_capacity_bytes", "Configured capacity in bytes")?,
+            used_bytes: gauge("coffer_storage_used_bytes", "Chunk bytes stored")?,
+            chunks: gauge("coffer_storage_chunks", "Chunks stored")?,
             missing: gauge(
                 "coffer_storage_missing_chunks",
-                "Chunks that belong here and are still to be fetched",
+                "Chunks assigned to this node that it has yet to fetch",
             )?,
             quarantined: gauge(
                 "coffer_storage_quarantined_chunks",
-                "Chunks that were found damaged and are still to be fetched again",
+                "Corrupt chunks waiting to be fetched again",
             )?,
             lost: gauge(
                 "coffer_storage_lost_chunks",
-                "Chunks that belong here and of which no other node has a good copy either",
+                "Chunks assigned to this node of which no node has an intact copy",
             )?,
             surplus: gauge(
                 "coffer_storage_surplus_chunks",
-                "Chunks that are kept and that nothing is known to need here",
+                "Stored chunks not known to be needed on this node",
             )?,
             fetched: metrics.counter(
                 "coffer_storage_fetched_total",
-                "Chunks that were fetched from other nodes since the start, and read back",
+                "Chunks fetched from other nodes and verified since startup",
             )?,
-            corrupt: metrics.counter(
-                "coffer_storage_corrupt_total",
-                "Chunks that were found damaged since the start",
+            corrupt: metrics
+                .counter("coffer_storage_corrupt_total", "Corrupt chunks found since startup")?,
+            poisoned: gauge(
+                "coffer_storage_poisoned",
+                "1 if the store rejects writes after a disk failure",
             )?,
-            poisoned: gauge("coffer_storage_poisoned", "1 if the store takes no writes any more")?,
         })
     }
 }
@@ -193,7 +194,7 @@ impl<D: Disk> Completer<D> {
                 if !self.parts.cluster.view().names(self.parts.node) {
                     tracing::error!(
                         node = %self.parts.node,
-                        "the descriptor in force does not name this node any more; it stops"
+                        "this node was removed from the descriptor; shutting down"
                     );
                     health.set_not_serving().await;
                     return node.cancel();
@@ -227,7 +228,7 @@ impl<D: Disk> Completer<D> {
                     poll_every
                 }
                 Err(Failure::Store(error)) => {
-                    tracing::warn!(%error, "the store cannot be completed");
+                    tracing::warn!(%error, "cannot fetch missing chunks");
                     // A full disk, or one that keeps something else, stays so for a while; siblings are not to send in vain.
                     poll_every.max(report_every)
                 }
@@ -245,7 +246,7 @@ impl<D: Disk> Completer<D> {
         let Some(wait) = &mut self.wait else { return false };
         if !caught_up.is_so() && wait.is_over(self.fetched, Instant::now()) {
             tracing::warn!(
-                "this node is ready, though chunks that it lacked at its start have not come"
+                "reporting ready although some chunks missing at startup have not been fetched"
             );
             caught_up.note();
         }
@@ -268,7 +269,7 @@ impl<D: Disk> Completer<D> {
         if self.parts.cluster.set_unknown(is_unknown) && is_unknown {
             tracing::error!(
                 node = %self.parts.node,
-                "the members say that this node is not in the descriptor; it serves nobody"
+                "the metadata members report that this node is not in the descriptor; rejecting all requests"
             );
         }
     }
@@ -306,7 +307,7 @@ impl<D: Disk> Completer<D> {
         if let Some(chunk) = lost_ids.first().filter(|_| number(lost) > gauges.lost.get()) {
             tracing::error!(
                 chunks = lost, %chunk,
-                "no storage node has a good copy of some chunks; `coffer status` says what to do"
+                "no storage node has an intact copy of some chunks; run `coffer status` for the next steps"
             );
         }
         let capacity_bytes = store.capacity_bytes();
@@ -371,7 +372,7 @@ impl<D: Disk> Completer<D> {
         self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
         // Before the layouts: without one, nothing is compared or forgotten.
         if let Err(error) = history.learn(&answer, store).await {
-            tracing::warn!(%error, "what the members say of their log cannot be kept");
+            tracing::warn!(%error, "cannot save the metadata log position");
         }
         // Descriptors first: layouts are checked by the administrators of the one in force.
         for learnt in [
@@ -379,7 +380,7 @@ impl<D: Disk> Completer<D> {
             cluster.learn_layouts(&answer.layout, &answer.former_layouts),
         ] {
             if let Err(error) = learnt {
-                tracing::warn!(error = &error as &dyn std::error::Error, "an answer is left out");
+                tracing::warn!(error = &error as &dyn std::error::Error, "ignoring a response");
             }
         }
         let view = cluster.view();
@@ -541,7 +542,9 @@ impl<D: Disk> Completer<D> {
             }
             match SealedChunk::check(*id, bytes) {
                 Ok(chunk) => good.push(chunk),
-                Err(error) => tracing::warn!(%sibling, %error, "a sibling sent something else"),
+                Err(error) => {
+                    tracing::warn!(%sibling, %error, "another storage node returned a corrupt chunk")
+                }
             }
         }
         if good.is_empty() {

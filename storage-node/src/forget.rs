@@ -124,9 +124,9 @@ async fn release_of(
     let answer = call.await?;
     let release = checked(&answer, cluster, node, member);
     if release.is_none() {
-        tracing::warn!(member = %member.id, "a member sent a release that does not verify");
+        tracing::warn!(member = %member.id, "a member sent a chunk release that failed verification");
     }
-    release.ok_or_else(|| Status::internal("its release does not verify"))
+    release.ok_or_else(|| Status::internal("the chunk release failed verification"))
 }
 
 /// The release, if it is this member's, for this node, and as it should be.

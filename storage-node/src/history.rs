@@ -168,8 +168,8 @@ impl History {
         self.state().doubt = Some(Doubt { since, is_certain });
         if is_certain && !was_certain {
             tracing::error!(
-                "the metadata members have another log than the one that this node has followed: they were set back to \
-                 an older state, or began anew; the node forgets nothing until they are started with their newest \
+                "the metadata log differs from the one this node followed: the members were rolled back or \
+                 bootstrapped again; garbage collection is suspended until they are started with their newest \
                  volumes"
             );
             self.begin_anew(store)?;
@@ -180,7 +180,7 @@ impl History {
     /// Commits have made rows up to `end` only, and the feed was followed further than that: the members went back. The
     /// feed is followed from there again, and all is compared anew.
     pub(crate) fn go_back<D: Disk>(&self, end: u64, store: &Store<D>) -> Result<(), StoreError> {
-        tracing::warn!(position = end, "the metadata members went back to an older state");
+        tracing::warn!(position = end, "the metadata members were rolled back to an older state");
         store.take_up(&[], &[], 0, Some(end))?;
         self.begin_anew(store)
     }

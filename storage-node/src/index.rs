@@ -108,7 +108,7 @@ pub(crate) struct Totals {
 pub(crate) enum IndexError {
     #[error("the index failed")]
     Rocks(#[from] rocksdb::Error),
-    #[error("the index holds bytes this software did not write: {0}")]
+    #[error("the index contains invalid data: {0}")]
     Damaged(String),
 }
 
@@ -196,8 +196,7 @@ impl Index {
         // Where another one can be made, it is not the disk as a whole that fails.
         let beside = path.with_extension("anew");
         let aside = path.with_extension(ASIDE);
-        let io =
-            |error: std::io::Error| damaged(format!("{why}, and cannot be made anew: {error}"));
+        let io = |error: std::io::Error| damaged(format!("{why}, and cannot be rebuilt: {error}"));
         remove_if_there(&beside).map_err(io)?;
         let anew = Self::open_there(&beside)?;
         if let Some(mark) = kept_mark(path) {
@@ -211,7 +210,7 @@ impl Index {
         sync_directory(folder).map_err(io)?;
         tracing::error!(
             why = told(&why),
-            "the index is damaged; it is set aside, and made anew from all segments"
+            "the index is damaged; moving it aside and rebuilding it from the segments"
         );
         Self::open_there(path)
     }
@@ -447,7 +446,7 @@ impl Index {
         if kept.is_none_or(|kept| kept.elapsed() >= KEPT_MARK_AGE_MAX) {
             match write_atomically(&self.path.join(KEPT_MARK), &encode(mark), PRIVATE_FILE) {
                 Ok(()) => *kept = Some(Instant::now()),
-                Err(error) => tracing::warn!(%error, "the mark is in the index only"),
+                Err(error) => tracing::warn!(%error, "the mark was saved only in the index"),
             }
         }
         Ok(())

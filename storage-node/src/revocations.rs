@@ -60,7 +60,7 @@ impl Revocations {
             async move {
                 // Another member may be quicker.
                 let answer = timeout(ANSWER_WITHIN, member.read_feed(request)).await;
-                let late = |_| Status::deadline_exceeded("the member does not answer");
+                let late = |_| Status::deadline_exceeded("the member timed out");
                 Ok(answer.map_err(late)??.into_inner())
             }
         });

@@ -78,7 +78,8 @@ pub enum Error {
     Identity(#[source] IdentityError),
     /// The descriptor in force names other storage nodes.
     #[error(
-        "the cluster's descriptor does not name this node ({0}); an administrator has to add it, or has taken it out, or this is the wrong volume: `data_dir` says which"
+        "this node ({0}) is not in the cluster descriptor: it was never added, was removed, or has the wrong \
+         volume; check `data_dir`, or ask an administrator to add it"
     )]
     NotNamed(NodeId),
     /// The descriptors on the volume cannot be used.
@@ -136,7 +137,7 @@ async fn open_alive(config: Config, shutdown: &Shutdown) -> Result<Option<Node>,
     let opened = alive_while(health_listen, opening)
         .await
         .map_err(|source| Error::Listen { address: health_listen.unwrap_or(listen), source })?;
-    opened.map_err(|error| Error::Store(format!("opening it did not end: {error}")))?
+    opened.map_err(|error| Error::Store(format!("the open task failed: {error}")))?
 }
 
 /// Where a node listens.
@@ -448,7 +449,7 @@ impl Node {
         let drained = part.drain(DRAIN_TIMEOUT).await;
         drop(background);
         if let Err(error) = drained {
-            tracing::warn!(%error, "some work did not end in time");
+            tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
         // The server and the loops have let go of the store, so the writer finishes and syncs.
         let _ = tokio::task::spawn_blocking(move || writer.join()).await;

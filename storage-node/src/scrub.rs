@@ -96,24 +96,25 @@ impl Meters {
             read: [
                 metrics.counter(
                     "coffer_storage_scrubbed_bytes_total",
-                    "Bytes of records that were read back from the disk and checked",
+                    "Bytes read and verified by scrubbing",
                 )?,
                 metrics.counter(
                     "coffer_storage_scrubbed_bytes",
-                    "The same as coffer_storage_scrubbed_bytes_total",
+                    "Alias of coffer_storage_scrubbed_bytes_total",
                 )?,
             ],
             position_percent: metrics.gauge(
                 "coffer_storage_scrub_position_percent",
-                "How much of what is kept the present pass of scrubbing has looked at",
+                "Progress of the current scrub pass, in percent",
             )?,
             completed: metrics.gauge(
                 "coffer_storage_scrub_complete_timestamp_seconds",
-                "When all that is kept was last read back, in seconds since the Unix epoch; at first when that began",
+                "Completion time of the last scrub pass (initially the start of the first), in seconds since \
+                 the Unix epoch",
             )?,
             damaged_records: metrics.counter(
                 "coffer_storage_damaged_records_total",
-                "Places in segments where scrubbing found no record that can be read",
+                "Unreadable records found by scrubbing",
             )?,
         })
     }
@@ -164,7 +165,7 @@ impl<D: Disk> Scrubber<D> {
     async fn go_on(&mut self, clock: &LogClock) {
         loop {
             if let Err(error) = self.step(clock).await {
-                tracing::warn!(%error, "the store cannot be scrubbed for now");
+                tracing::warn!(%error, "scrubbing failed; will retry");
                 sleep(FAILURE_PAUSE).await;
             }
         }
@@ -238,11 +239,11 @@ impl<D: Disk> Scrubber<D> {
             tracing::warn!(
                 segment,
                 offset,
-                "a record is damaged; what it may have promised is written anew"
+                "a record is damaged; rewriting the chunk holds that it may have contained"
             );
         }
         let repeated = self.repeat_promises(clock).await?;
-        tracing::warn!(promises = repeated, "promises were written anew");
+        tracing::warn!(promises = repeated, "chunk holds rewritten");
         let room = GAPS_KNOWN_MAX.saturating_sub(self.known_gaps.len());
         self.known_gaps.extend(found.into_iter().take(room));
         Ok(())
@@ -288,7 +289,7 @@ impl<D: Disk> Scrubber<D> {
 
     fn save(&self) {
         if let Err(error) = self.store.index().set_pass(&self.pass) {
-            tracing::warn!(%error, "where scrubbing stands cannot be noted");
+            tracing::warn!(%error, "cannot save the scrub position");
         }
     }
 }

@@ -62,7 +62,7 @@ impl<D: Disk> Served<D> {
         if !self.cluster.is_unknown() {
             return Ok(());
         }
-        let message = "this storage node is not in the cluster's descriptor any more";
+        let message = "this storage node was removed from the cluster";
         Err(status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", message, &[]))
     }
 
@@ -74,7 +74,7 @@ impl<D: Disk> Served<D> {
         if !is_checked || chunks.iter().all(|chunk| view.gives(self.node, &chunk.id())) {
             return Ok(());
         }
-        let message = "the layout does not give these chunks to this storage node";
+        let message = "the layout does not assign these chunks to this storage node";
         Err(status(Code::FailedPrecondition, "NOT_A_HOLDER", message, &[]))
     }
 
@@ -122,7 +122,7 @@ fn store_status(error: StoreError) -> Status {
 }
 
 fn not_ready() -> Status {
-    let message = "this storage node has not heard from the metadata group yet";
+    let message = "this storage node has not reached the metadata members yet";
     status(Code::Unavailable, "NOT_READY", message, &[])
 }
 
@@ -132,11 +132,14 @@ fn invalid(reason: &'static str, message: &str) -> Status {
 
 fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     if ids.len() > most {
-        return Err(invalid("TOO_MANY_CHUNKS", &format!("one call names at most {most} chunks")));
+        return Err(invalid(
+            "TOO_MANY_CHUNKS",
+            &format!("at most {most} chunks are allowed per call"),
+        ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
         ids.iter().map(|id| ChunkId::try_from(id.as_ref())).collect();
-    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk id has 32 bytes"))
+    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
 }
 
 /// Says in the audit log how many chunks a call is about.
@@ -182,11 +185,14 @@ impl<D: Disk> ChunkService for Service<D> {
         let pb::PutChunksRequest { chunks, layout_version, .. } = request.into_inner();
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
-            return Err(invalid("TOO_MANY_CHUNKS", "one call takes at most 256 chunks and 4 MiB"));
+            return Err(invalid(
+                "TOO_MANY_CHUNKS",
+                "at most 256 chunks and 4 MiB are allowed per call",
+            ));
         }
         if chunks.iter().any(Bytes::is_empty) {
             // An answer that brings none would look the same.
-            return Err(invalid("CHUNK_EMPTY", "a sealed chunk is never empty"));
+            return Err(invalid("CHUNK_EMPTY", "a chunk must not be empty"));
         }
         let _room = self.1.room(bytes)?;
         let keep_until = self.0.keep_until()?;
@@ -275,15 +281,17 @@ impl<D: Disk> SiblingService for Service<D> {
             .filter(|id| view.names(*id));
         let refused = |message: &str| status(Code::PermissionDenied, "NOT_A_SIBLING", message, &[]);
         let Some(sibling) = sibling else {
-            tracing::warn!("somebody who is no storage node of this cluster asked for copies");
-            return Err(refused("only storage nodes of this cluster may ask for copies"));
+            tracing::warn!(
+                "rejected a replication request from a caller that is not a storage node of this cluster"
+            );
+            return Err(refused("only storage nodes of this cluster may request replicas"));
         };
         let ids = parse_ids(&request.get_ref().chunk_ids, CHUNKS_PER_CALL)?;
         if view.layout().is_none() {
             return Err(not_ready());
         }
         if !ids.iter().all(|id| view.gives(sibling, id)) {
-            return Err(refused("no layout gives these chunks to you"));
+            return Err(refused("no layout assigns these chunks to the calling node"));
         }
         let chunks = self.0.read_all(ids).await?;
         Ok(in_pieces(PullChunksResponse { chunks }))

@@ -159,7 +159,7 @@ impl<D: Disk> Shared<D> {
     fn refuse_for(&self, shortage: Shortage) -> StoreError {
         let error = StoreError::from(shortage);
         if self.lacking().replace(shortage) != Some(shortage) {
-            tracing::error!(%error, "chunks are refused until this has passed");
+            tracing::error!(%error, "rejecting new chunks until this condition clears");
         }
         error
     }
@@ -282,7 +282,7 @@ impl<D: Disk> Store<D> {
                 // None if it was given back and the index has not heard of it.
                 let lost = index.lose(number, 0)?;
                 if lost > 0 {
-                    tracing::error!(segment = number, shards = lost, "a segment is gone");
+                    tracing::error!(segment = number, shards = lost, "a segment is missing");
                 }
             }
         }

@@ -52,13 +52,13 @@ pub enum EnrolError {
     #[error(transparent)]
     JoinToken(#[from] TokenError),
     /// No key for a certificate can be made.
-    #[error("cannot ask for a certificate")]
+    #[error("cannot request a certificate")]
     Request(#[from] OneBoxError),
     /// What is trusted cannot be read.
     #[error(transparent)]
     Tls(#[from] TlsError),
     /// The authority's address is not one.
-    #[error("the authority's address cannot be used")]
+    #[error("invalid authority address")]
     Address(#[from] ChannelError),
     /// A file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
@@ -72,13 +72,13 @@ pub enum EnrolError {
         source: io::Error,
     },
     /// Health cannot be served meanwhile.
-    #[error("cannot serve health")]
+    #[error("cannot serve the health endpoint")]
     Health(#[source] io::Error),
     /// The process was told to stop before it got a certificate.
-    #[error("the process was stopped before the authority gave it a certificate")]
+    #[error("stopped before the authority issued a certificate")]
     Stopped,
     /// The authority will never give a certificate to this process as it is.
-    #[error("the authority refuses: {why} ({reason})")]
+    #[error("the authority rejected the request: {why} ({reason})")]
     Refused {
         /// The stable reason.
         reason: String,
@@ -208,7 +208,7 @@ impl Application {
             let (why, hint) = match tried {
                 Ok(awaited) if awaited.is_empty() => return Ok(()),
                 Ok(awaited) => {
-                    (format!("the cluster is founded when these are there: {awaited:?}"), None)
+                    (format!("bootstrap is waiting for these servers: {awaited:?}"), None)
                 }
                 Err(refusal) => {
                     let reason = reason_of(&refusal).map(|reason| reason.code).unwrap_or_default();
@@ -217,18 +217,14 @@ impl Application {
                         return Err(EnrolError::Refused { reason, why });
                     }
                     let told = format!(
-                        "the authority gives no certificate: {} {reason}",
+                        "the authority did not issue a certificate: {} {reason}",
                         refusal.message()
                     );
                     (told, retry_delay(&refusal))
                 }
             };
             if why != said {
-                tracing::warn!(
-                    authority = self.config.authority,
-                    why,
-                    "this process waits for the authority"
-                );
+                tracing::warn!(authority = self.config.authority, why, "waiting for the authority");
                 (said, attempt) = (why, 0);
             }
             let delay = BACKOFF.delay(attempt, &mut jitter).unwrap_or(BACKOFF.max);
@@ -288,7 +284,7 @@ impl Application {
             }
             let failure = match self.attempt().await {
                 Ok(Ok(awaited)) if awaited.is_empty() => None,
-                Ok(Ok(awaited)) => Some(format!("the authority waits for {awaited:?}")),
+                Ok(Ok(awaited)) => Some(format!("the authority is waiting for {awaited:?}")),
                 Ok(Err(refusal)) => Some(refusal.message().to_owned()),
                 Err(error) => Some(error.to_string()),
             };
@@ -297,7 +293,7 @@ impl Application {
             match failure {
                 None => {
                     if !said.is_empty() {
-                        tracing::info!("the certificate is renewed again");
+                        tracing::info!("certificate renewal resumed");
                         said.clear();
                     }
                     delay = wanted;
@@ -307,7 +303,7 @@ impl Application {
                         tracing::warn!(
                             why,
                             seconds_left = left.as_secs(),
-                            "the certificate is not renewed"
+                            "cannot renew the certificate"
                         );
                         said = why;
                     }

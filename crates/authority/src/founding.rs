@@ -48,16 +48,16 @@ pub enum FoundingError {
         path: PathBuf,
     },
     /// A descriptor does not check out.
-    #[error("the descriptor does not check out")]
+    #[error("the descriptor failed verification")]
     Descriptor(#[from] DescriptorError),
     /// No layout, or one that does not check out.
-    #[error("the layout does not check out")]
+    #[error("the layout failed verification")]
     Layout(#[from] LayoutError),
     /// Too many ids.
-    #[error("more than {KEYS_MAX} ids have got certificates")]
+    #[error("certificates have been issued to more than {KEYS_MAX} server IDs")]
     TooManyKeys,
     /// The system gave no randomness.
-    #[error("the system gave no random bytes for a new cluster")]
+    #[error("cannot get random bytes from the system for a new cluster")]
     Random(#[source] getrandom::Error),
 }
 
@@ -182,10 +182,10 @@ impl Founding {
             |policy: &Option<ReplacementPolicy>| policy.as_ref().map(|policy| policy.silent_ms_min);
         let mut keys = Vec::new();
         if self.plan.open_registration != first.open_registration {
-            keys.push(("open_registration", "coffer order registration"));
+            keys.push(("open_registration", "coffer cluster set registration"));
         }
         if silent(&self.plan.replacement) != silent(&first.replacement) {
-            keys.push(("replace_after", "coffer join policy"));
+            keys.push(("replace_after", "coffer cluster auto-replace"));
         }
         keys
     }

@@ -10,7 +10,7 @@ pub struct Pattern(Vec<String>);
 
 /// Text that is no pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a host name whose labels may be *")]
+#[error("invalid host name pattern: expected a host name, in which a label may be *")]
 pub struct InvalidPattern;
 
 fn is_label(label: &str) -> bool {

@@ -53,21 +53,21 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The authority's files cannot be used.
-    #[error("the authority's certificate or key cannot be used")]
+    #[error("cannot use the CA certificate or key")]
     Authority(#[from] OneBoxError),
     /// The certificates cannot be used.
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
     /// There is no usable join token.
-    #[error("the join token cannot be used")]
+    #[error("cannot use the join token")]
     JoinToken(#[from] TokenError),
     /// The volume cannot be used.
-    #[error("the authority's volume cannot be used")]
+    #[error("cannot use the authority's volume")]
     Volume(#[source] IdentityError),
     /// The administrator's key is missing, and there is no cluster yet.
     #[error(
-        "there is no cluster yet, and no administrator's key to found one with: put the folder of \
-         `coffer admin new` where `administrator` says ({})",
+        "cannot bootstrap the cluster without an administrator key: create one with `coffer admin new` and \
+         set `administrator` to its directory ({})",
         path.display()
     )]
     Administrator {
@@ -78,7 +78,7 @@ pub enum Error {
         source: IdentityError,
     },
     /// The records cannot be used.
-    #[error("the records of the cluster cannot be used")]
+    #[error("cannot use the cluster's records")]
     Founding(#[from] FoundingError),
     /// A file cannot be read.
     #[error("cannot read {}", path.display())]
@@ -138,7 +138,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         tracing::info!(
             key,
             instead,
-            "the cluster was founded with another value; this one has no effect"
+            "this setting applies only at bootstrap; the new value is ignored"
         );
     }
     let own = Own { peer: identity.process_id().clone(), config: config.clone() };
@@ -193,7 +193,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .await
         .map_err(Error::Serve)?;
     if let Err(error) = shutdown.drain(DRAIN_TIMEOUT).await {
-        tracing::warn!(%error, "some work did not end in time");
+        tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
     }
     Ok(())
 }
@@ -249,7 +249,7 @@ impl Own {
             match tokio::task::spawn_blocking(move || own.issue()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => {
-                    tracing::warn!(%error, "the authority's own certificate is not renewed");
+                    tracing::warn!(%error, "cannot renew the authority's own certificate");
                 }
                 Err(_) => return,
             }
@@ -308,13 +308,15 @@ impl Inner {
             || request.descriptor.len() > RECORD_BYTES_MAX
             || request.layout.len() > RECORD_BYTES_MAX
         {
-            return Err(invalid("the application is too large"));
+            return Err(invalid("the enrolment request is too large"));
         }
         let statement: Statement = decode("statement", &request.statement).map_err(|_| {
-            invalid("the statement cannot be read; is this program as new as that one?")
+            invalid("cannot parse the enrolment request; run the same release on this server and the authority")
         })?;
         if statement.version != STATEMENT_VERSION {
-            return Err(invalid("the statement has another version; run programs of one version"));
+            return Err(invalid(
+                "unsupported enrolment request version; run the same release on this server and the authority",
+            ));
         }
         let signed = |key: &PublicKey, signature: &[u8]| {
             let signature = <[u8; 64]>::try_from(signature).map(Signature::from_bytes).ok();
@@ -328,12 +330,12 @@ impl Inner {
             return Err(status(
                 Code::PermissionDenied,
                 "ENROLMENT_DENIED",
-                "the application is not signed by the join token and by the key it names",
+                "the enrolment request is not signed with the join token and the server's key; check the join token",
                 &[],
             ));
         }
         if statement.names.len() > NAMES_MAX {
-            return Err(invalid("it asks for too many names"));
+            return Err(invalid("the enrolment request has too many host names"));
         }
         let own = match statement.applicant {
             Applicant::Gateway => None,
@@ -345,8 +347,8 @@ impl Inner {
                 return Err(status(
                     Code::PermissionDenied,
                     "NAME_NOT_ALLOWED",
-                    "a process of this role may not have this host name; `names_of` of the authority says \
-                     which it may",
+                    "this host name is not allowed for this role; add it to `names_of` in the authority's \
+                     configuration",
                     &[("name", shown)],
                 ));
             }
@@ -364,7 +366,7 @@ impl Inner {
             return Err(status(
                 Code::PermissionDenied,
                 "ID_TAKEN",
-                "another key has this id: this volume is a copy, or the application is forged",
+                "this server ID is registered with a different key: the volume is a copy, or the request is forged",
                 &[],
             ));
         }
@@ -415,11 +417,11 @@ impl Inner {
         match founding.records() {
             Some(records) if records.cluster == cluster => Ok(()),
             Some(_) => foreign(
-                "the volume of this process belongs to another cluster; give it its own volume, or an empty one",
+                "this server's volume belongs to another cluster; mount the correct volume or an empty one",
             ),
             None if request.descriptor.is_empty() => foreign(
-                "the volume of this process belongs to a cluster this authority does not know, and has not kept \
-                 its first records",
+                "this server's volume belongs to a cluster unknown to the authority, and lacks that cluster's \
+                 bootstrap records",
             ),
             None => {
                 let administrator = administrator(&self.config).map_err(|error| failed(&error))?;
@@ -434,12 +436,12 @@ impl Inner {
                         tracing::warn!(
                             %cluster,
                             role = statement.applicant.role(),
-                            "the authority had lost the records of its cluster; a process brought them"
+                            "recovered the cluster's lost records from an enrolling server"
                         );
                         Ok(())
                     }
                     Ok(false) | Err(FoundingError::Descriptor(_) | FoundingError::Layout(_)) => {
-                        foreign("the records this process brings do not check out")
+                        foreign("the cluster records sent by this server failed verification")
                     }
                     Err(error) => Err(failed(&error)),
                 }
@@ -463,11 +465,11 @@ impl Inner {
 
 /// It is our fault, or our disk's: the log says more than the caller is told.
 fn failed(error: &dyn fmt::Display) -> Status {
-    tracing::error!(%error, "an application could not be answered");
+    tracing::error!(%error, "cannot process an enrolment request");
     status_with_retry(
         Code::Unavailable,
         "AUTHORITY_FAILED",
-        "the authority cannot answer now; its log says why",
+        "the authority cannot process the request; check its log",
         &[],
         ASK_AGAIN,
     )

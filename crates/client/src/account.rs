@@ -410,7 +410,9 @@ impl Engine {
         let submitted = match submit(&by, &opened.identity, &ops).await {
             // Members of an earlier release do not know how to end sessions, and refuse both.
             Err(ClientError::Refused { .. }) if ops.len() > 1 => {
-                tracing::warn!("the sessions that are open stay so: the cluster is being updated");
+                tracing::warn!(
+                    "existing sessions were not revoked because the cluster is being upgraded"
+                );
                 submit(&by, &opened.identity, &ops[..1]).await
             }
             submitted => submitted,
@@ -463,7 +465,7 @@ impl Engine {
         let (record, export_key) = finished.await.map_err(|_| ClientError::Stopped)??;
         // The members derive the password's key from it at each login.
         if !matches!(answer.credential.len(), 0 | CREDENTIAL_BYTES) {
-            return Err(ClientError::tampered("the credential id has another length"));
+            return Err(ClientError::tampered("the credential ID has the wrong length"));
         }
         Ok(([answer.credential.as_ref(), &record].concat(), export_key, answer))
     }
@@ -688,12 +690,12 @@ fn open_account(
 /// The sealed keyring, if it is the one the user record names.
 fn check_keyring(user: &UserLeaf, blob: &[u8]) -> Result<SealedKeyring, ClientError> {
     if payload_hash(blob) != user.keyring {
-        return Err(ClientError::tampered("the keyring is not the one the user record names"));
+        return Err(ClientError::tampered("the keyring does not match the user record"));
     }
     let sealed = SealedKeyring::decode(blob)?;
     if sealed.epoch() != user.keyring_epoch {
         return Err(ClientError::RolledBack {
-            what: "the keyring is not of the epoch the user record names".to_owned(),
+            what: "the keyring epoch does not match the user record".to_owned(),
         });
     }
     Ok(sealed)

@@ -213,7 +213,8 @@ impl Administration {
         if is_meant {
             return Ok(());
         }
-        let what = format!("this order is not about {user}, whom it names; do not sign it");
+        let what =
+            format!("this order names {user} but applies to a different user; do not sign it");
         Err(ClientError::Invalid { what })
     }
 

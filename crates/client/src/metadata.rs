@@ -73,7 +73,9 @@ impl Metadata {
     pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
         match self.at {
             None => Ok(&self.shared.changes),
-            Some(_) => Err(ClientError::Invalid { what: "the past cannot be changed".to_owned() }),
+            Some(_) => {
+                Err(ClientError::Invalid { what: "a past revision is read-only".to_owned() })
+            }
         }
     }
 

@@ -29,7 +29,7 @@ const TEXT_BYTES_MAX: usize = 253 + 6;
 
 /// Why nothing can be announced or found.
 #[derive(Debug, thiserror::Error)]
-#[error("multicast DNS cannot be used here")]
+#[error("multicast DNS is unavailable")]
 pub struct DiscoveryError(#[from] mdns_sd::Error);
 
 /// A cluster, as somebody announces it.

@@ -45,112 +45,148 @@ pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
 pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
-        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "there is nothing there"),
-        E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no user or group has this name"),
-        E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name is in use"),
-        E::Conflict { .. } => {
-            (Code::Aborted, "VERSION_CONFLICT", "it was changed by somebody else meanwhile")
-        }
-        E::Denied { .. } => (Code::PermissionDenied, "NOT_YOURS", "not allowed"),
+        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "no such file or directory"),
+        E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no such user or group"),
+        E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name already exists"),
+        E::Conflict { .. } => (
+            Code::Aborted,
+            "VERSION_CONFLICT",
+            "the item was modified concurrently; check its current state and try again",
+        ),
+        E::Denied { .. } => (Code::PermissionDenied, "NOT_YOURS", "permission denied"),
         E::NotEmpty { .. } => {
             (Code::FailedPrecondition, "DIRECTORY_NOT_EMPTY", "the directory is not empty")
         }
-        E::IsAHome { .. } => (
-            Code::FailedPrecondition,
-            "IS_A_DIRECTORY",
-            "it is a home, which cannot be moved or removed",
-        ),
-        E::IsADirectory { .. } => (Code::FailedPrecondition, "IS_A_DIRECTORY", "it is a directory"),
+        E::IsAHome { .. } => {
+            (Code::FailedPrecondition, "IS_A_DIRECTORY", "cannot move or remove a home directory")
+        }
+        E::IsADirectory { .. } => {
+            (Code::FailedPrecondition, "IS_A_DIRECTORY", "the path is a directory")
+        }
         E::NotADirectory { .. } => {
-            (Code::FailedPrecondition, "NOT_A_DIRECTORY", "it is not a directory")
+            (Code::FailedPrecondition, "NOT_A_DIRECTORY", "the path is not a directory")
         }
-        E::NotAFile { .. } => (Code::FailedPrecondition, "NOT_A_FILE", "it is not a regular file"),
+        E::NotAFile { .. } => {
+            (Code::FailedPrecondition, "NOT_A_FILE", "the path is not a regular file")
+        }
         E::InvalidName { why, .. } => return invalid("PATH_INVALID", &why.to_string()),
-        E::Invalid { .. } => {
-            (Code::InvalidArgument, "ARGUMENT_INVALID", "an argument cannot be used")
-        }
+        E::Invalid { .. } => (Code::InvalidArgument, "ARGUMENT_INVALID", "invalid argument"),
         E::InvalidArgument { field, .. } => {
             let facts = [("field", (*field).to_owned())];
             return status(Code::InvalidArgument, "ARGUMENT_INVALID", &error.to_string(), &facts);
         }
-        E::CrossHome { .. } => {
-            (Code::FailedPrecondition, "OTHER_HOME", "nothing moves to another home; copy it")
-        }
+        E::CrossHome { .. } => (
+            Code::FailedPrecondition,
+            "OTHER_HOME",
+            "cannot move to another home directory; copy it instead",
+        ),
         E::IntoItself { .. } => {
-            (Code::InvalidArgument, "INTO_ITSELF", "a directory cannot be moved into itself")
+            (Code::InvalidArgument, "INTO_ITSELF", "cannot move a directory into itself")
         }
-        E::TooDeep { .. } => (Code::FailedPrecondition, "TOO_DEEP", "it would lie too deep"),
+        E::TooDeep { .. } => (
+            Code::FailedPrecondition,
+            "TOO_DEEP",
+            "the path would exceed the maximum directory depth",
+        ),
         E::NameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN", "the user name is taken"),
-        E::InviteRequired => {
-            (Code::PermissionDenied, "INVITE_REQUIRED", "registration needs an invite that is good")
-        }
+        E::InviteRequired => (
+            Code::PermissionDenied,
+            "INVITE_REQUIRED",
+            "registration requires a valid, unused invite",
+        ),
         E::KeyChanged { .. } => {
             // The caller has to ask that person; an administrator, why the cluster says so.
-            tracing::error!("the cluster gave another key for a user than before");
-            let text =
-                "this user has another key than before: somebody may pretend to be that user";
+            tracing::error!("the cluster returned a user key that differs from the pinned key");
+            let text = "this user's key has changed: someone may be impersonating them; compare fingerprints over a \
+                 separate channel";
             (Code::FailedPrecondition, "KEY_CHANGED", text)
         }
         E::WrongPassword => {
             (Code::Unauthenticated, "WRONG_PASSWORD", "wrong user name or password")
         }
         E::InvalidPassword { .. } => {
-            (Code::InvalidArgument, "PASSWORD_INVALID", "a password has 1 to 1,024 bytes")
+            (Code::InvalidArgument, "PASSWORD_INVALID", "the password must be 1 to 1,024 bytes")
         }
-        E::SessionExpired => (Code::Unauthenticated, "SESSION_ENDED", "the session is over"),
+        E::SessionExpired => {
+            (Code::Unauthenticated, "SESSION_ENDED", "session expired or revoked; log in again")
+        }
         E::Clock { .. } => {
-            let text = "the clock of this gateway is wrong; tell its administrator";
+            let text = "the gateway's clock is wrong; contact your administrator";
             (Code::FailedPrecondition, "GATEWAY_CLOCK", text)
         }
         E::NoSuchSession => {
-            (Code::Unauthenticated, "TOKEN_UNKNOWN", "there is no session of this token")
+            (Code::Unauthenticated, "TOKEN_UNKNOWN", "unknown session; log in again")
         }
-        E::WrongToken => (Code::Unauthenticated, "TOKEN_WRONG", "the token is wrong"),
+        E::WrongToken => (Code::Unauthenticated, "TOKEN_WRONG", "invalid token; log in again"),
         E::LocalCustody => (
             Code::FailedPrecondition,
             "LOCAL_CUSTODY",
-            "this user's keys are kept by the user alone; use the sealed API, as the command line does",
+            "this user's keys are in local custody; use the command line or the end-to-end encrypted API",
         ),
         E::TooManyAttempts => {
-            let text = "this name was tried too often; try again later";
+            let text = "too many login attempts for this user name; try again later";
             let code = Code::ResourceExhausted;
             return status_with_retry(code, "TOO_MANY_ATTEMPTS", text, &[], ATTEMPTS_PAUSE);
         }
-        E::WrongPageToken => {
-            (Code::InvalidArgument, "PAGE_TOKEN_INVALID", "the page token is not of this listing")
-        }
-        E::ListingGone => {
-            (Code::Aborted, "LISTING_GONE", "the listing was interrupted; begin it again")
-        }
-        E::QuotaExceeded { .. } => {
-            (Code::ResourceExhausted, "QUOTA_EXCEEDED", "the quota is used up")
-        }
+        E::WrongPageToken => (
+            Code::InvalidArgument,
+            "PAGE_TOKEN_INVALID",
+            "the page token belongs to a different listing",
+        ),
+        E::ListingGone => (
+            Code::Aborted,
+            "LISTING_GONE",
+            "the listing was interrupted; restart it from the first page",
+        ),
+        E::QuotaExceeded { .. } => (
+            Code::ResourceExhausted,
+            "QUOTA_EXCEEDED",
+            "quota exceeded; ask an administrator to raise it",
+        ),
         E::Unavailable { .. } | E::NotDurable { .. } | E::DataMissing { .. } => {
-            let text = "the cluster does not answer, or lacks nodes; try again";
+            let text = if error.is_out_of_space() {
+                "the cluster is out of space; ask an administrator to add or free space"
+            } else {
+                "the cluster is unavailable or has too few storage nodes; try again"
+            };
             let code = Code::Unavailable;
             return status_with_retry(code, "CLUSTER_UNAVAILABLE", text, &[], CLUSTER_PAUSE);
         }
         E::Tampered { .. } | E::WrongCluster { .. } => {
             // Nobody else sees this: the caller gets the refusal, an administrator has to look.
-            tracing::error!("an answer of the cluster was refused, it has been tampered with");
-            (Code::DataLoss, "DATA_TAMPERED", "what the cluster keeps was tampered with")
+            tracing::error!("cluster response failed verification; it may have been tampered with");
+            (
+                Code::DataLoss,
+                "DATA_TAMPERED",
+                "stored data failed verification and may have been tampered with; contact your administrator",
+            )
         }
         E::RolledBack { .. } => {
-            tracing::error!("an answer of the cluster was refused, it is older than one before it");
-            (Code::DataLoss, "ROLLED_BACK", "the cluster answered with something older than before")
+            tracing::error!(
+                "cluster response is older than one seen before; the cluster may have been rolled back"
+            );
+            (
+                Code::DataLoss,
+                "ROLLED_BACK",
+                "the cluster may have been rolled back; contact your administrator",
+            )
         }
         E::OtherRelease => {
             let text =
-                "this gateway and the cluster are of different releases; tell their administrator";
+                "the gateway and the cluster run different releases; contact your administrator";
             (Code::Unimplemented, "UNSUPPORTED", text)
         }
         E::Newer { .. } => {
-            let text = "a newer program than this gateway's has made this; tell its administrator";
+            let text = "this item was written by a newer release; ask your administrator to upgrade the gateway";
             (Code::Unimplemented, "UNSUPPORTED", text)
         }
-        E::Unsupported { .. } => (Code::Unimplemented, "UNSUPPORTED", "this is not supported"),
-        E::Refused { .. } => (Code::FailedPrecondition, "REFUSED", "the cluster refused it"),
-        _ => (Code::Internal, "ENGINE_FAILED", "the gateway could not do it"),
+        E::Unsupported { .. } => {
+            (Code::Unimplemented, "UNSUPPORTED", "the operation is not supported")
+        }
+        E::Refused { .. } => {
+            (Code::FailedPrecondition, "REFUSED", "the cluster rejected the request")
+        }
+        _ => (Code::Internal, "ENGINE_FAILED", "internal gateway error"),
     };
     status(code, reason, message, &[])
 }
@@ -230,7 +266,8 @@ pub(crate) fn log_time(field: &str, at: &Timestamp) -> Result<LogTime, Status> {
     let ms =
         at.seconds.checked_mul(1000).map(|ms| ms.saturating_add(i64::from(at.nanos) / 1_000_000));
     let ms = ms.and_then(|ms| u64::try_from(ms).ok());
-    let why = || invalid("ARGUMENT_INVALID", &format!("`{field}` is no time since 1970"));
+    let why =
+        || invalid("ARGUMENT_INVALID", &format!("`{field}` must be a valid time in or after 1970"));
     Ok(LogTime::from_unix_ms(ms.ok_or_else(why)?))
 }
 
@@ -239,7 +276,7 @@ pub(crate) fn nanoseconds(at: &Timestamp) -> Result<i64, Status> {
     let nanos = Some(i64::from(at.nanos)).filter(|nanos| (0..1_000_000_000).contains(nanos));
     let seconds = at.seconds.checked_mul(1_000_000_000);
     let both = seconds.zip(nanos).and_then(|(seconds, nanos)| seconds.checked_add(nanos));
-    both.ok_or_else(|| invalid("ARGUMENT_INVALID", "`modified_at` is no time that files can have"))
+    both.ok_or_else(|| invalid("ARGUMENT_INVALID", "`modified_at` is out of range"))
 }
 
 /// What a path leads to.
@@ -289,7 +326,7 @@ fn timestamp(ns: i64) -> Timestamp {
 /// An invite as it is written; none where it is left out.
 pub(super) fn invite_of(text: &str) -> Result<Option<Vec<u8>>, Status> {
     let invite = Some(text).filter(|text| !text.is_empty()).map(hex::decode).transpose();
-    invite.map_err(|_| invalid("INVITE_MALFORMED", "an invite is written in hexadecimal digits"))
+    invite.map_err(|_| invalid("INVITE_MALFORMED", "the invite must be hexadecimal"))
 }
 
 #[cfg(test)]
@@ -320,6 +357,14 @@ mod tests {
             assert!(!format!("{refused:?}").contains("canary"), "{refused:?}");
         }
         assert!(!format!("{:?}", remote_path("canary").err()).contains("canary"));
+    }
+
+    #[test]
+    fn a_full_disk_is_named_and_keeps_its_reason() {
+        let full = status(Code::ResourceExhausted, "DISK_FULL", "full", &[]);
+        let refused = refusal(&ClientError::of_status(&full));
+        assert!(refused.message().starts_with("the cluster is out of space"), "{refused:?}");
+        assert!(reason_of(&refused).is_some_and(|reason| reason.code == "CLUSTER_UNAVAILABLE"));
     }
 
     #[test]

@@ -94,7 +94,7 @@ async fn room<'a>(
 }
 
 fn too_slow() -> Status {
-    let text = "nothing was taken of the answer for too long; go on with `offset` and `version`";
+    let text = "timed out waiting for the client to read; resume with `offset` and `version`";
     status(Code::DeadlineExceeded, "TOO_SLOW", text, &[])
 }
 

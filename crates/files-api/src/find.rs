@@ -30,7 +30,7 @@ impl Wanted {
             None => (Self::Contains(String::new()), 0),
         };
         if text_bytes > PATTERN_BYTES_MAX {
-            return Err(invalid("PATTERN_TOO_LONG", "a pattern has at most 256 bytes"));
+            return Err(invalid("PATTERN_TOO_LONG", "the pattern must be at most 256 bytes"));
         }
         Ok(wanted)
     }

@@ -143,7 +143,7 @@ impl Files {
     ) -> Status {
         match error {
             ClientError::NotFound { .. } if if_version.unwrap_or(0) == 0 => {
-                let text = "the directory that it is put into is not there; make it, or put with `parents`";
+                let text = "the parent directory does not exist; create it, or set `parents`";
                 let facts = [("missing", "directory".to_owned())];
                 status(Code::NotFound, "FILE_NOT_FOUND", text, &facts)
             }
@@ -157,7 +157,8 @@ impl Files {
                     ("current_version", now.version.to_string()),
                     ("current_etag", now.etag.unwrap_or_default()),
                 ];
-                let text = "it was changed by somebody else meanwhile";
+                let text =
+                    "the item was modified concurrently; check its current state and try again";
                 status(Code::Aborted, "VERSION_CONFLICT", text, &facts)
             }
             _ => self.refused(hash, error),
@@ -177,7 +178,7 @@ impl Files {
         if is_named {
             return Err(invalid(
                 "ARGUMENT_INVALID",
-                "`at` goes with no version and no removed names",
+                "`at` cannot be combined with a version or with deleted entries",
             ));
         }
         let past = session.as_of(moment(&at)?).await;
@@ -241,7 +242,7 @@ impl Choices {
     fn of(start: &pb::StartUploadRequest) -> Result<Self, Status> {
         let pb::StartUploadRequest { mode, if_version, if_etag, modified_at, parents, .. } = start;
         if mode.is_some_and(|mode| mode > MODE_MAX) {
-            let text = "`mode` has nothing but permission bits: it is at most 4095, which is 07777";
+            let text = "`mode` must contain only permission bits: at most 4095 (07777)";
             return Err(invalid("ARGUMENT_INVALID", text));
         }
         let options = PutOptions {
@@ -268,7 +269,7 @@ fn content_fits(bytes: usize) -> Result<(), Status> {
     if bytes <= CONTENT_BYTES_MAX {
         return Ok(());
     }
-    let text = "one call carries at most 4 MiB of content; use an upload or a stream";
+    let text = "content is limited to 4 MiB per call; use an upload or a stream";
     Err(invalid("CONTENT_TOO_LARGE", text))
 }
 
@@ -279,7 +280,7 @@ fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId
         return Ok(None);
     }
     if request_id.len() > REQUEST_ID_BYTES_MAX {
-        return Err(invalid("REQUEST_ID_TOO_LONG", "a request id has at most 64 bytes"));
+        return Err(invalid("REQUEST_ID_TOO_LONG", "the request ID must be at most 64 bytes"));
     }
     const DOMAIN: &str = "coffer/v1/gateway/put";
     let mut named = Vec::with_capacity(32 * 3);
@@ -309,9 +310,7 @@ fn pieces_of(
                 served.take(bytes.len());
                 return Ok(Some((bytes, (parts, fault, served))));
             }
-            Ok(Some(_)) => {
-                malformed("all messages but the first have nothing else in them than bytes")
-            }
+            Ok(Some(_)) => malformed("messages after the first must contain only data"),
             Err(broken) => stream_fault(broken),
         };
         *fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
@@ -325,7 +324,7 @@ fn pieces_of(
 fn stream_fault(broken: Status) -> Status {
     match reason_of(&broken) {
         Some(_) => broken,
-        None => malformed("the stream broke, or has something in it that is no message"),
+        None => malformed("the stream was interrupted or contains an invalid message"),
     }
 }
 
@@ -425,8 +424,7 @@ impl FilesService for Files {
             // A client of a later release may have sent content of a kind that is not known here; to take it
             // for an empty file would be to put one over what is there.
             None => {
-                let text = "the put has no content that is known here: send `data` or `text`, an empty one \
-                            for an empty file";
+                let text = "content is missing: set `data` or `text` (empty for an empty file)";
                 return Err(invalid("CONTENT_MISSING", text));
             }
         };
@@ -460,7 +458,7 @@ impl FilesService for Files {
         let path = remote_path(&path)?;
         let content_max = u64::try_from(CONTENT_BYTES_MAX).unwrap_or(u64::MAX);
         if length > content_max {
-            let text = "one call gives at most 4 MiB; ask for less, or for a stream";
+            let text = "reads are limited to 4 MiB per call; request less, or use a stream";
             return Err(invalid("CONTENT_TOO_LARGE", text));
         }
         let version = Some(version).filter(|version| *version > 0);
@@ -470,7 +468,7 @@ impl FilesService for Files {
         let mut reader = reader.map_err(|error| self.refused(&hash, &error))?;
         let (version, file_length) = (reader.version(), reader.length());
         if length == 0 && file_length.saturating_sub(offset) > content_max {
-            let text = "the rest of the file is more than 4 MiB; ask for a part, or for a stream";
+            let text = "the rest of the file exceeds 4 MiB; request a range, or use a stream";
             let facts = [("file_length", file_length.to_string())];
             return Err(status(Code::OutOfRange, "CONTENT_TOO_LARGE", text, &facts));
         }
@@ -552,7 +550,7 @@ impl FilesService for Files {
         let first = parts.message().await.map_err(stream_fault)?;
         let start = match first.and_then(|first| first.part) {
             Some(Part::Start(start)) => start,
-            _ => return Err(malformed("the first message says what is put")),
+            _ => return Err(malformed("the first message must describe the file")),
         };
         let path = remote_path(&start.path)?;
         let Choices { options, parents } = Choices::of(&start)?;
@@ -673,7 +671,7 @@ impl FilesService for Files {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let (path, target) = (remote_path(&message.path)?, message.target.as_bytes());
         if target.is_empty() || target.len() > LINK_TARGET_BYTES_MAX || target.contains(&0) {
-            let text = "a link points to a text of 1 to 4,095 bytes, without a zero byte";
+            let text = "a symlink target must be 1 to 4,095 bytes and contain no NUL byte";
             return Err(invalid("ARGUMENT_INVALID", text));
         }
         let made = session.symlink(&path, target).await;
@@ -717,7 +715,7 @@ impl FilesService for Files {
         };
         removed.map_err(|error| match error {
             ClientError::IsADirectory { .. } => {
-                let text = "it is a directory; `recursive` removes it, with all that is in it";
+                let text = "the path is a directory; set `recursive` to remove it and its contents";
                 status(Code::FailedPrecondition, "IS_A_DIRECTORY", text, &[])
             }
             error => self.refused(&hash, &error),
@@ -735,7 +733,7 @@ impl FilesService for Files {
         if let Some(at) = &message.at {
             if message.version > 0 || message.revision > 0 || !message.to.is_empty() {
                 let text =
-                    "`at` sets a directory back where it is; it goes with none of the others";
+                    "`at` restores a directory in place and cannot be combined with other options";
                 return Err(invalid("ARGUMENT_INVALID", text));
             }
             let back = session
@@ -759,7 +757,12 @@ impl FilesService for Files {
             (0, 0) => Which::Last,
             (version, 0) => Which::Version(version),
             (0, revision) => Which::Revision(revision),
-            _ => return Err(invalid("ARGUMENT_INVALID", "name a version or a revision, not both")),
+            _ => {
+                return Err(invalid(
+                    "ARGUMENT_INVALID",
+                    "specify a version or a revision, not both",
+                ));
+            }
         };
         let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
         // Undeleting never replaces an item that is created at the path meanwhile.

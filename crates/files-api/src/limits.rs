@@ -46,7 +46,7 @@ const LOGINS: Bounds = Bounds {
 };
 /// Sessions that are being taken up from the cluster, by network as well.
 const TAKE_UPS: Bounds = Bounds {
-    what: "openings of sessions",
+    what: "session openings",
     all: 64,
     one: 32,
     share: 2,

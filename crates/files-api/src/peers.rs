@@ -144,7 +144,7 @@ impl Files {
                 };
                 call.session.send(&to, what, &Silent).await
             }
-            None => return Err(invalid("ARGUMENT_INVALID", "say what to send: `text` or `path`")),
+            None => return Err(invalid("ARGUMENT_INVALID", "specify `text` or `path`")),
         };
         let number = number.map_err(|error| self.refused(&call.hash, &error))?;
         Ok(Response::new(pb::SendMessageResponse { number }))

@@ -24,7 +24,7 @@ fn role(role: pb::AccessRole) -> Result<Role, Status> {
         pb::AccessRole::Writer => Ok(Role::Writer),
         pb::AccessRole::Admin => Ok(Role::Admin),
         pb::AccessRole::Unspecified => {
-            let text = "say what the user may do: `role` is reader, writer or admin";
+            let text = "`role` must be reader, writer or admin";
             Err(invalid("ARGUMENT_INVALID", text))
         }
     }

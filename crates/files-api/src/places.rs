@@ -205,9 +205,9 @@ impl<K: Copy + Eq + Hash> Places<K> {
     }
 
     fn refusal(&self, is_own: bool) -> Status {
-        let whose = if is_own { " of this user" } else { "" };
+        let whose = if is_own { " for this user" } else { "" };
         overloaded(
-            &format!("too many {}{whose} are under way", self.bounds.what),
+            &format!("too many {} in flight{whose}; try again shortly", self.bounds.what),
             self.bounds.pause,
         )
     }

@@ -146,7 +146,7 @@ impl Sessions {
 
 fn bearer_token<T>(request: &Request<T>) -> Result<BearerToken, Status> {
     let required = || {
-        let text = "this call needs the header `authorization: Bearer <token>`; log in first";
+        let text = "missing header `authorization: Bearer <token>`; log in first";
         unauthenticated("TOKEN_REQUIRED", text)
     };
     let header = request.metadata().get("authorization").ok_or_else(required)?;
@@ -156,7 +156,7 @@ fn bearer_token<T>(request: &Request<T>) -> Result<BearerToken, Status> {
         return Err(required());
     }
     BearerToken::parse(token.trim())
-        .map_err(|_| unauthenticated("TOKEN_MALFORMED", "this is not a token"))
+        .map_err(|_| unauthenticated("TOKEN_MALFORMED", "malformed token"))
 }
 
 #[cfg(test)]

@@ -170,7 +170,7 @@ impl Uploads {
             return Ok(*next_offset);
         }
         if offset > *next_offset {
-            let text = "there is a gap before this piece; go on at `next_offset`";
+            let text = "this part would leave a gap; resume at `next_offset`";
             let facts = [("next_offset", next_offset.to_string())];
             return Err(status(Code::OutOfRange, "UPLOAD_GAP", text, &facts));
         }
@@ -203,7 +203,7 @@ impl Uploads {
             State::Failed(error) => return Err(refusal(error)),
             State::Open { next_offset, pieces, put, digest } => {
                 if length.is_some_and(|length| length != *next_offset) {
-                    let text = "the file is to have another length than what has come";
+                    let text = "the declared length does not match the bytes received";
                     let facts = [("next_offset", next_offset.to_string())];
                     return Err(status(Code::OutOfRange, "UPLOAD_INCOMPLETE", text, &facts));
                 }
@@ -253,8 +253,7 @@ impl Uploads {
         let mut uploads = self.lock();
         let upload = uploads.get_mut(id).filter(|upload| upload.owner.session == *hash);
         let upload = upload.ok_or_else(|| {
-            let text = "this gateway knows no such upload; it ended, was given up, or the gateway was \
-                        started again: begin it anew";
+            let text = "unknown upload: it finished or was aborted, or the gateway restarted; start a new upload";
             status(Code::NotFound, "UPLOAD_UNKNOWN", text, &[])
         })?;
         upload.used = Instant::now();
@@ -303,7 +302,7 @@ fn ended(state: &State) -> Status {
     match state {
         State::Failed(error) => refusal(error),
         State::Finished(..) | State::Open { .. } => {
-            let text = "the upload is finished; what it made is a file now";
+            let text = "the upload is already finished";
             status(Code::FailedPrecondition, "UPLOAD_FINISHED", text, &[])
         }
     }
@@ -313,7 +312,7 @@ fn ended(state: &State) -> Status {
 fn new_id() -> Result<String, Status> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).map_err(|_| {
-        status(Code::Internal, "NO_RANDOMNESS", "the system gives no random bytes", &[])
+        status(Code::Internal, "NO_RANDOMNESS", "cannot get random bytes from the system", &[])
     })?;
     Ok(hex::encode(bytes))
 }

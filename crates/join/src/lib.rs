@@ -69,12 +69,12 @@ pub enum Newcomer {
 pub enum JoinError {
     /// The volume was the cluster's once.
     #[error(
-        "this volume belonged to the cluster once and does not any more; it holds nothing the cluster \
-         needs: start with a new one"
+        "this volume was removed from the cluster and holds no data that the cluster needs; start with an \
+         empty volume"
     )]
     Dismissed,
     /// The process was told to stop before it got in.
-    #[error("the process was stopped before the cluster took it in")]
+    #[error("stopped before joining the cluster")]
     Stopped,
 }
 
@@ -123,7 +123,7 @@ pub async fn join(
                 why = refusal.message(),
                 id,
                 public_key = %round.asking.key,
-                "the cluster does not take this process in yet"
+                "cannot join the cluster yet"
             );
             (said, attempt) = (reason, 0);
         }
@@ -173,7 +173,7 @@ impl Round<'_> {
             return Ok(false);
         }
         let Some(token) = self.asking.token else {
-            let message = "no administrator has taken this process into the cluster yet";
+            let message = "waiting for an administrator to add this server to the cluster";
             return Err(status(Code::FailedPrecondition, "NOT_NAMED", message, &[]));
         };
         let wanted = match &self.asking.newcomer {
@@ -194,7 +194,7 @@ impl Round<'_> {
         let lost = found.await?.lost;
         let next = self.next(&lost).ok_or_else(|| {
             // It was replaced since the descriptor was asked for.
-            Status::aborted("the place that was found is another's by now")
+            Status::aborted("another server has already replaced the lost volume")
         })?;
         let descriptor = encode(&next);
         let signature = token.sign(Domain::Replacement, &self.asking.cluster, &descriptor);
@@ -211,7 +211,7 @@ impl Round<'_> {
             tracing::info!(%lost, number = self.followed.descriptor.number, "this process has the place of a lost volume");
             return Ok(true);
         }
-        Err(Status::aborted("the members do not name this process yet"))
+        Err(Status::aborted("this server is not in the descriptor yet"))
     }
 
     /// The descriptor in which this newcomer has the place.

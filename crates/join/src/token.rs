@@ -39,11 +39,11 @@ pub enum TokenError {
     },
     /// It is something else, or was copied wrongly.
     #[error(
-        "this is not a join token: it begins with {PREFIX}, and 72 hexadecimal digits follow that fit together"
+        "invalid join token: expected {PREFIX} followed by 72 hexadecimal digits with a valid checksum"
     )]
     Malformed,
     /// The system gave no randomness.
-    #[error("the system gave no random bytes for a join token")]
+    #[error("cannot get random bytes from the system for a join token")]
     Random(#[source] getrandom::Error),
 }
 

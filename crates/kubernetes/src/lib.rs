@@ -30,11 +30,11 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 pub enum PrepareError {
     /// This is no pod with a service account's token, and there is no kubeconfig.
     #[error(
-        "the Kubernetes API cannot be found: run this in a pod whose service account's token is mounted"
+        "cannot find the Kubernetes API; run this in a pod with a mounted service account token"
     )]
     NoCluster(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The API refuses or does not answer.
-    #[error("the Kubernetes API does not let us list the {what} of this namespace")]
+    #[error("cannot list the {what} in this namespace through the Kubernetes API")]
     List {
         /// What was asked for.
         what: &'static str,

@@ -182,7 +182,7 @@ impl std::error::Error for Refusal {}
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("refused, and nothing is changed:")?;
+        f.write_str("rejected; nothing was changed:")?;
         let kubectl = format!("kubectl -n {}", self.namespace);
         for fault in &self.faults {
             f.write_str("\n- ")?;
@@ -192,7 +192,7 @@ impl fmt::Display for Refusal {
             let all: Vec<&str> = self.to_confirm.iter().map(String::as_str).collect();
             write!(
                 f,
-                "\nTo confirm, repeat this with --set 'upgrade.confirmed={{{}}}'",
+                "\nTo confirm, run the command again with --set 'upgrade.confirmed={{{}}}'",
                 all.join(",")
             )?;
         }
@@ -205,75 +205,78 @@ impl Fault {
         match self {
             Self::SecretLost { secret, claims } => write!(
                 f,
-                "the Secret {secret} is missing, and volumes of the cluster that was founded with it are there. With \
-                 another Secret nobody could log in. Bring it back from your copy. To give up all data of that \
-                 cluster instead: {kubectl} delete pvc {}",
+                "the Secret {secret} is missing, but the cluster's volumes still exist. With a new Secret, no \
+                 user could log in. Restore it from your backup. To discard all of the cluster's data \
+                 instead: {kubectl} delete pvc {}",
                 claims.join(" ")
             ),
             Self::PodsTakenAway { role, pods } => {
                 write!(
                     f,
-                    "these pods have data, and the values leave them out: {}. ",
+                    "these pods hold data, but the new values would remove them: {}. ",
                     pods.join(", ")
                 )?;
                 let claims: Vec<String> = pods.iter().map(|pod| format!("data-{pod}")).collect();
                 let first = match role {
                     Role::Authority => {
-                        "Is this another name for the same release? Leave it as it was. Otherwise"
+                        "If you renamed the release, restore its previous name. Otherwise"
                     }
                     Role::Metadata => {
-                        "To have fewer members, take them out of the cluster one by one: `coffer member remove ID`. Then"
+                        "To scale down, remove the members from the cluster one at a time: `coffer member \
+                         remove ID`. Then"
                     }
                     Role::Storage => {
-                        "To have fewer storage nodes, take them out of the cluster one by one: `coffer node drain ID \
-                         --wait`, then `coffer node remove ID`. Then"
+                        "To scale down, remove the storage nodes from the cluster one at a time: `coffer node \
+                         drain ID --wait`, then `coffer node remove ID`. Then"
                     }
                 };
                 write!(
                     f,
-                    "{first} say that their volumes are not needed, and repeat this: {kubectl} delete pvc {} --wait=false",
+                    "{first} delete their volumes and try again: {kubectl} delete pvc {} --wait=false",
                     claims.join(" ")
                 )
             }
             Self::VolumesChanged { set, waiting } if waiting.is_empty() => write!(
                 f,
-                "Kubernetes does not change the volumes of a StatefulSet, and {set} has others than the values say. To \
-                 enlarge them, see \"Larger volumes\" in docs/kubernetes.md; otherwise leave the values as they were"
+                "Kubernetes cannot change the volumes of a StatefulSet, and those of {set} differ from the \
+                 values. To enlarge them, see \"Larger volumes\" in docs/kubernetes.md; otherwise restore the \
+                 previous values"
             ),
             Self::VolumesChanged { set, waiting } => write!(
                 f,
-                "Kubernetes does not change the volumes of a StatefulSet. Those of {set} never came, so it can be made \
-                 anew: {kubectl} delete statefulset {set}; {kubectl} delete pvc {}; then repeat this",
+                "Kubernetes cannot change the volumes of a StatefulSet. Those of {set} were never \
+                 provisioned, so you can recreate it: {kubectl} delete statefulset {set}; {kubectl} delete \
+                 pvc {}; then try again",
                 waiting.join(" ")
             ),
             Self::ClaimsLeft { claims } => write!(
                 f,
-                "claims of an earlier installation still wait for a volume of their storage class. Nothing is in them. \
-                 Delete them, and repeat this: {kubectl} delete pvc {}",
+                "claims from an earlier installation are still pending and hold no data. Delete them and try \
+                 again: {kubectl} delete pvc {}",
                 claims.join(" ")
             ),
             Self::FoundingValueChanged { name, was, is, instead } => write!(
                 f,
-                "{name} was {was:?} and is to be {is:?}, but it is used when the cluster is founded, not later. \
-                 {instead}. Confirm when that is done, or if there is no cluster yet. If the release was \
-                 uninstalled, reinstall it with the previous value first"
+                "{name} would change from {was:?} to {is:?}, but it applies only when the cluster is \
+                 bootstrapped. {instead}. Confirm once that is done, or if there is no cluster yet. If the \
+                 release was uninstalled, reinstall it with the previous value first"
             ),
             Self::RegistrationOpen => write!(
                 f,
-                "{REGISTRATION} is false, but registration is open in the cluster. Close it with `coffer order \
-                 registration invited --admin coffer-admin`, or set {REGISTRATION}=true"
+                "{REGISTRATION} is false, but registration is open in the cluster. Close it with `coffer \
+                 cluster set registration invited --admin-key coffer-admin`, or set {REGISTRATION}=true"
             ),
             Self::RegistrationUnknown => write!(
                 f,
-                "{REGISTRATION} is false, but the cluster on the existing volumes keeps its own setting, which is \
-                 unknown. Confirm, and as soon as the cluster is up run `coffer order registration invited --admin \
-                 coffer-admin`"
+                "{REGISTRATION} is false, but the cluster on the existing volumes keeps its own setting, \
+                 which is unknown. Confirm, and as soon as the cluster is up run `coffer cluster set \
+                 registration invited --admin-key coffer-admin`"
             ),
             Self::PodsDown { role, pods } => write!(
                 f,
-                "not ready: {}. The upgrade would stop another {} before that, which the cluster cannot spare. See why: \
-                 {kubectl} describe pod {0}. `helm rollback` undoes an upgrade that is to blame. Confirm to go on \
-                 nevertheless",
+                "not ready: {}. The upgrade would stop another {}, which the cluster cannot tolerate. Find \
+                 the cause: {kubectl} describe pod {0}. If an upgrade caused this, undo it with `helm \
+                 rollback`. Confirm to continue anyway",
                 pods.join(" "),
                 if *role == Role::Storage { "storage node" } else { "metadata member" },
             ),

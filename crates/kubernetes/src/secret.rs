@@ -13,7 +13,7 @@ use zeroize::Zeroizing;
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     /// The API refuses or does not answer.
-    #[error("the Kubernetes API does not let us {action} the secret {name}")]
+    #[error("cannot {action} the secret {name} through the Kubernetes API")]
     Api {
         /// What was being done.
         action: &'static str,
@@ -25,8 +25,8 @@ pub enum SecretError {
     },
     /// There is a secret of that name that lacks something.
     #[error(
-        "the secret {name} exists and has no {missing}; it is left as it is: add what is missing, or remove the \
-         secret if nothing was ever founded with it"
+        "the secret {name} exists but has no {missing}, and was left unchanged; add the missing keys, or \
+         delete the secret if no cluster was ever bootstrapped with it"
     )]
     Incomplete {
         /// The secret.

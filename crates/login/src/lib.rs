@@ -42,7 +42,7 @@ pub enum SetupError {
         source: std::io::Error,
     },
     /// The file is open to others.
-    #[error("the OPAQUE setup {} has mode {mode:o}; it is secret: set mode 0600", path.display())]
+    #[error("the OPAQUE setup {} is secret but has mode {mode:o}; set mode 0600", path.display())]
     Exposed {
         /// The file.
         path: PathBuf,
@@ -57,8 +57,8 @@ pub enum SetupError {
     },
     /// The file is that of another cluster, or was made anew.
     #[error(
-        "{} is not the OPAQUE setup that this member began with, and with another one every password is wrong: bring \
-         back the one whose fingerprint stands in {}",
+        "{} is not the OPAQUE setup that this member was created with, so every login would fail; restore the \
+         file whose fingerprint is recorded in {}",
         path.display(),
         fingerprint.display()
     )]

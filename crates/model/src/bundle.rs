@@ -218,13 +218,13 @@ pub enum ProofFailure {
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// The signature, the path or the cluster is wrong.
-    #[error("the server's answer is not signed by its author")]
+    #[error("the change is not signed by its author")]
     Forged,
     /// Its author has signed an op of a kind that this version does not know.
-    #[error("a change that a newer version has made")]
+    #[error("a change was made by a newer version of Coffer")]
     Newer,
     /// The op does not set the object it was handed out for.
-    #[error("the server's answer is about something else")]
+    #[error("the response does not match the request")]
     OtherObject,
 }
 

@@ -125,13 +125,13 @@ pub enum DescriptorError {
         found: ClusterId,
     },
     /// A suite this version does not know.
-    #[error("the cluster uses suite {0}, which this version does not know")]
+    #[error("the cluster uses cipher suite {0}, which this release does not support")]
     Suite(u16),
     /// It does not follow the one before.
-    #[error("the descriptor does not follow the one before: {0}")]
+    #[error("the descriptor is not a valid successor of the previous one: {0}")]
     NotNext(&'static str),
     /// The join token has signed what the standing policy does not allow.
-    #[error("the descriptor is no replacement by the standing policy: {0}")]
+    #[error("the descriptor is not a valid automatic replacement: {0}")]
     NotReplacement(&'static str),
 }
 
@@ -233,7 +233,7 @@ impl SignedDescriptor {
         }
         let replaced = next.replaces_in(former).map_err(DescriptorError::NotReplacement)?;
         if !former.members_vouch(cluster, replaced, &self.bytes, &self.signatures) {
-            let why = "no majority of the members has signed it";
+            let why = "it is not signed by a majority of the members";
             return Err(DescriptorError::NotReplacement(why));
         }
         Ok(replaced)
@@ -273,7 +273,7 @@ impl Descriptor {
     /// a policy for that. Signatures are not looked at.
     pub fn replaces_in(&self, former: &Self) -> Result<Replaced, &'static str> {
         if former.replacement.is_none() {
-            return Err("the one before has no policy for replacements");
+            return Err("the previous descriptor has no replacement policy");
         }
         let member = former.members.iter().zip(&self.members).find(|(lost, new)| lost != new);
         let node = former.nodes.iter().zip(&self.nodes).find(|(lost, new)| lost != new);
@@ -281,22 +281,22 @@ impl Descriptor {
             (Some((lost, new)), None) => {
                 let expected = former.with_member_replaced(lost.id, new.id, new.key);
                 if former.member_key(new.id).is_some() {
-                    return Err("the id of the new one is known already");
+                    return Err("the new server's ID is already in use");
                 }
                 (Replaced::Member { lost: lost.id, new: new.id }, expected, new.key)
             }
             (None, Some((lost, new))) => {
                 let expected = former.with_node_replaced(lost.id, new.id, new.key);
                 if former.node_key(new.id).is_some() {
-                    return Err("the id of the new one is known already");
+                    return Err("the new server's ID is already in use");
                 }
                 (Replaced::Node { lost: lost.id, new: new.id }, expected, new.key)
             }
-            (None, None) => return Err("it replaces nobody"),
+            (None, None) => return Err("it replaces no server"),
             (Some(_), Some(_)) => return Err("more than one id and key changed"),
         };
         if former.names_key(&key) {
-            return Err("the key of the new one is known already");
+            return Err("the new server's key is already in use");
         }
         // Whatever else differs, the number and the hash of the one before included, shows here.
         if expected.as_ref() != Some(self) {
@@ -390,16 +390,16 @@ impl Descriptor {
 
     pub(crate) fn check_follows(&self, former: &Self) -> Result<(), &'static str> {
         if former.number.checked_add(1) != Some(self.number) {
-            return Err("its number is not one more");
+            return Err("its number is not the next in sequence");
         }
         if self.former != Some(former.hash()) {
-            return Err("it names another one before it");
+            return Err("it refers to a different predecessor");
         }
         if self.administrators.is_empty()
             || self.quorum == 0
             || usize::from(self.quorum) > self.administrators.len()
         {
-            return Err("its administrators could not sign the one after it");
+            return Err("it has too few administrators to sign a successor");
         }
         if self.members.is_empty() {
             return Err("it has no members");
@@ -409,17 +409,17 @@ impl Descriptor {
             self.members[..at].iter().any(|it| it.id == member.id || it.address == member.address)
         };
         if (0..self.members.len()).any(twice) {
-            return Err("two members have one id or address");
+            return Err("two members have the same ID or address");
         }
         let twice = |at: usize| self.nodes[..at].iter().any(|it| it.id == self.nodes[at].id);
         if (0..self.nodes.len()).any(twice) {
-            return Err("two storage nodes have one id");
+            return Err("two storage nodes have the same ID");
         }
         let key_changed = |own: Option<PublicKey>, key| own.is_some_and(|own| own != key);
         if former.members.iter().any(|it| key_changed(self.member_key(it.id), it.key))
             || former.nodes.iter().any(|it| key_changed(self.node_key(it.id), it.key))
         {
-            return Err("the key of an id changed; a new volume has a new id");
+            return Err("a server's key changed; a new volume must have a new ID");
         }
         Ok(())
     }

@@ -64,10 +64,10 @@ pub enum LayoutError {
     #[error("the layout is not signed by an administrator of this cluster")]
     Signature,
     /// Sizes or indices do not fit.
-    #[error("the layout contradicts itself: {0}")]
+    #[error("inconsistent layout: {0}")]
     Inconsistent(&'static str),
     /// It puts a storage node in the place of another that no descriptor put there.
-    #[error("the layout replaces storage node {0}, which the descriptors do not")]
+    #[error("the layout replaces storage node {0}, but no descriptor does")]
     NotReplaced(NodeId),
 }
 

@@ -110,10 +110,12 @@ impl Review {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposalError {
     /// Something else than a proposal.
-    #[error("this is no proposal: {0}")]
+    #[error("invalid proposal: {0}")]
     NotAProposal(&'static str),
     /// Made by a later version of the program.
-    #[error("the proposal has format version {0}, this program knows only version {VERSION}")]
+    #[error(
+        "the proposal has format version {0}, but this release supports only version {VERSION}"
+    )]
     UnknownVersion(u16),
     /// It does not decode.
     #[error(transparent)]
@@ -127,11 +129,11 @@ pub enum ProposalError {
         found: ClusterId,
     },
     /// It has been carried out.
-    #[error("what is proposed is in force already")]
+    #[error("the proposal has already been applied")]
     InForce,
     /// Something else was changed since it was made.
     #[error(
-        "the proposal is stale: it would be {what} {number}, and {now} is in force by now; make it again"
+        "the proposal is stale: it would create {what} {number}, but the current one is {now}; create a new proposal"
     )]
     Stale {
         /// Descriptor or order.
@@ -142,29 +144,29 @@ pub enum ProposalError {
         now: u64,
     },
     /// No cluster would take it.
-    #[error("no member would take what is proposed: {0}")]
+    #[error("the cluster would reject this proposal: {0}")]
     Refused(&'static str),
     /// A key that has signed it already.
-    #[error("administrator {key} has signed this already; another one has to")]
+    #[error("administrator {key} has already signed; a different administrator must sign")]
     SignedAlready {
         /// The key.
         key: PublicKey,
     },
     /// A key that is no administrator's.
-    #[error("{key} is no administrator's key of this cluster")]
+    #[error("{key} is not an administrator key of this cluster")]
     NotAnAdministrator {
         /// The key.
         key: PublicKey,
     },
     /// A signature that is over something else.
-    #[error("the signature of {key} is not over what is proposed here: it is over other bytes")]
+    #[error("the signature of {key} does not match this proposal")]
     OtherBytes {
         /// The key.
         key: PublicKey,
     },
     /// Not enough administrators have signed it.
     #[error(
-        "{signed} of {quorum} administrators have signed this; the others have to sign it first"
+        "{signed} of {quorum} administrators have signed; collect the remaining signatures first"
     )]
     TooFew {
         /// How many have.
@@ -173,7 +175,7 @@ pub enum ProposalError {
         quorum: u8,
     },
     /// There is no room for another signature.
-    #[error("a proposal takes at most {SIGNATURES_MAX} signatures")]
+    #[error("a proposal can have at most {SIGNATURES_MAX} signatures")]
     TooManySignatures,
 }
 
@@ -201,14 +203,14 @@ impl Proposal {
     /// Reads a file. Nothing is believed yet: [`Self::review`] says what it comes to.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ProposalError> {
         if bytes.len() > PROPOSAL_BYTES_MAX {
-            return Err(ProposalError::NotAProposal("it is too long"));
+            return Err(ProposalError::NotAProposal("the file is too large"));
         }
         if !bytes.starts_with(MAGIC) {
-            return Err(ProposalError::NotAProposal("it does not begin like one"));
+            return Err(ProposalError::NotAProposal("unrecognised file header"));
         }
         let version =
             bytes.get(MAGIC.len()..HEAD_BYTES).and_then(|version| version.try_into().ok());
-        let version = version.ok_or(ProposalError::NotAProposal("it ends before its version"))?;
+        let version = version.ok_or(ProposalError::NotAProposal("the file is truncated"))?;
         let version = u16::from_le_bytes(version);
         if version != VERSION {
             return Err(ProposalError::UnknownVersion(version));
@@ -254,7 +256,7 @@ impl Proposal {
                     return Err(ProposalError::Stale { what: "descriptor", number, now });
                 }
                 if next.suite != crate::SUITE {
-                    return Err(ProposalError::Refused("its suite is not known"));
+                    return Err(ProposalError::Refused("unknown cipher suite"));
                 }
                 next.check_follows(present.descriptor).map_err(ProposalError::Refused)?;
                 Ok(Proposed::Descriptor(Box::new(next)))
@@ -266,15 +268,13 @@ impl Proposal {
                     return Err(ProposalError::Stale { what: "order", number, now });
                 }
                 let user = self.user.as_deref().map(str::parse::<UserName>).transpose();
-                let user = user.map_err(|_| {
-                    ProposalError::Refused("the user it says it is about cannot be one")
-                })?;
+                let user = user.map_err(|_| ProposalError::Refused("invalid user name"))?;
                 let is_about_one = matches!(
                     order.what,
                     Decision::Quota { home: Some(_), .. } | Decision::Suspend { .. }
                 );
                 if user.is_some() && !is_about_one {
-                    return Err(ProposalError::Refused("it names a user and is about all"));
+                    return Err(ProposalError::Refused("it names a user but applies to all users"));
                 }
                 Ok(Proposed::Order { order, user })
             }

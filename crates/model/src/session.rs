@@ -128,7 +128,7 @@ pub enum ProofError {
     Audience,
     /// Its time is over, or lies too far ahead, by the clock of who checks it.
     #[error(
-        "the session proof is not of this time: the clock of the machine that made it, or ours, is wrong"
+        "the session proof is outside the allowed time window; check the client and server clocks"
     )]
     Expired {
         /// What the clock of who checks it says.

@@ -63,7 +63,7 @@ pub enum TicketError {
     #[error("the ticket belongs to another session or cluster")]
     Foreign,
     /// It allows something else.
-    #[error("the ticket does not allow this")]
+    #[error("the ticket does not allow this operation")]
     NotAllowed,
 }
 

@@ -89,7 +89,7 @@ impl Heartbeat {
                 }
                 Ok(Err(error)) if error.is_temporary() => {
                     if !std::mem::replace(&mut is_refused, true) {
-                        tracing::warn!(%error, "the cluster does not take note of this machine");
+                        tracing::warn!(%error, "cannot register this peer with the cluster");
                     }
                     NEXT
                 }

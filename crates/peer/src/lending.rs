@@ -52,12 +52,15 @@ impl Lending {
             return Ok(Self { share: None, download_bytes_per_second });
         };
         let cache = ChunkCache::at(own.dir().join("lent"));
-        let serving = cache.serve()?.ok_or_else(|| io::Error::other("another process has it"))?;
+        let serving =
+            cache.serve()?.ok_or_else(|| io::Error::other("locked by another process"))?;
         let state = cache.tidy_lent(bytes, SystemTime::now())?;
         let free = free_bytes(cache.dir());
         let wanted = bytes.saturating_sub(state.bytes);
         if wanted > free {
-            let text = format!("{wanted} more bytes are to be lent, and {free} are free");
+            let text = format!(
+                "not enough free space: lending needs {wanted} more bytes, but only {free} are free"
+            );
             return Err(io::Error::new(io::ErrorKind::StorageFull, text));
         }
         let share = Share { cache: Arc::new(cache), _serving: serving, bytes, paths, state };
@@ -101,7 +104,7 @@ async fn copy(session: &Session, share: &Share, pace: u64, state: &watch::Sender
                 let (files, missing, restored) = (lent.files, lent.missing, lent.restored);
                 tracing::info!(files, missing, restored, "copies are up to date");
             }
-            Err(error) => tracing::warn!(%error, "not all could be copied"),
+            Err(error) => tracing::warn!(%error, "some chunks could not be replicated"),
         }
         let (cache, bytes) = (Arc::clone(&share.cache), share.bytes);
         let tidied = tokio::task::spawn_blocking(move || cache.tidy_lent(bytes, SystemTime::now()));

@@ -90,7 +90,7 @@ pub enum PeerError {
         source: io::Error,
     },
     /// Another process does the same for this user.
-    #[error("a peer runs for this user already")]
+    #[error("a peer is already running for this user")]
     Running,
     /// No certificate can be made.
     #[error(transparent)]
@@ -108,7 +108,7 @@ pub enum PeerError {
         source: io::Error,
     },
     /// The server ended.
-    #[error("the server of this machine ended")]
+    #[error("the peer's server stopped")]
     Serve(#[source] tonic::transport::Error),
 }
 
@@ -223,7 +223,7 @@ async fn tidy(
                 });
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the chunks of this machine cannot be looked through")
+                tracing::warn!(%error, "cannot scan the local chunk cache")
             }
             Err(_) => return,
         }

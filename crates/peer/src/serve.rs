@@ -33,12 +33,12 @@ pub(crate) struct PeerChunks {
 }
 
 fn overloaded() -> Status {
-    let text = "this machine gives as much as it may; ask another one";
+    let text = "this peer is at its upload limit; try another source";
     status_with_retry(Code::ResourceExhausted, "OVERLOADED", text, &[], OVERLOAD_PAUSE)
 }
 
 fn unsupported() -> Status {
-    status(Code::Unimplemented, "UNSUPPORTED", "a peer takes no chunks", &[])
+    status(Code::Unimplemented, "UNSUPPORTED", "peers do not accept uploads", &[])
 }
 
 #[tonic::async_trait]
@@ -56,15 +56,15 @@ impl ChunkService for PeerChunks {
     ) -> Result<Response<pb::GetChunksResponse>, Status> {
         let admitted = self.authorizer.admit(&request, &request.get_ref().ticket).await?;
         if self.only.is_some_and(|only| only != admitted.principal()) {
-            let text = "this machine serves its own user only";
+            let text = "this peer serves only its own user";
             return Err(status(Code::PermissionDenied, "DENIED", text, &[]));
         }
         let [chunk_id] = &request.get_ref().chunk_ids[..] else {
-            let text = "a peer gives one chunk in a call";
+            let text = "a peer serves one chunk per call";
             return Err(status(Code::InvalidArgument, "TOO_MANY_CHUNKS", text, &[]));
         };
         let id = ChunkId::try_from(&chunk_id[..]).map_err(|_| {
-            status(Code::InvalidArgument, "CHUNK_ID_INVALID", "a chunk id has 32 bytes", &[])
+            status(Code::InvalidArgument, "CHUNK_ID_INVALID", "a chunk ID must be 32 bytes", &[])
         })?;
         admitted.read(&[id])?;
         let until = Instant::now() + TURN_WITHIN;

@@ -103,7 +103,8 @@ impl Spread<'_> {
             let permits = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
             // A node with too much under way is left out; the others decide whether that is enough.
             let Ok(room) = Arc::clone(&node.in_flight).try_acquire_many_owned(permits) else {
-                failures.push(Status::unavailable("too much is under way to a storage node"));
+                failures
+                    .push(Status::unavailable("too many requests are in flight to a storage node"));
                 continue;
             };
             let message = pb::PutChunksRequest {
@@ -192,7 +193,7 @@ impl Spread<'_> {
                         if wrong > 0 {
                             node.note_broken();
                             let node = node.id;
-                            tracing::warn!(%node, wrong, "a storage node gave bytes that are not the chunk");
+                            tracing::warn!(%node, wrong, "storage node returned a corrupt chunk");
                         }
                     }
                     Err(failure) => failures.push(failure),
@@ -353,10 +354,10 @@ fn worst(failures: Vec<Status>, answered: bool) -> Failure {
     }
     let told = match failures.iter().find(|failure| !is_of_its_clock(failure)) {
         Some(failure) => failure.message(),
-        None if failures.is_empty() => "no storage node can be reached",
-        None => "the clock of a storage node is wrong",
+        None if failures.is_empty() => "no storage node is reachable",
+        None => "a storage node's clock is wrong",
     };
-    let message = format!("too few storage nodes answered: {told}");
+    let message = format!("too few storage nodes responded: {told}");
     Failure::Refused(Box::new(status(Code::Unavailable, "TOO_FEW_NODES", &message, &[])))
 }
 

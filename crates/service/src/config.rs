@@ -51,7 +51,7 @@ const LEVEL: &str = "__";
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read the configuration {}", path.display())]
+    #[error("cannot read configuration file {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -60,7 +60,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is not TOML, so nothing more can be said about it.
-    #[error("the configuration is not TOML: {reason}")]
+    #[error("the configuration is not valid TOML: {reason}")]
     Syntax {
         /// Line, column and what is wrong there.
         reason: String,
@@ -132,15 +132,15 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             FaultKind::Missing { expected } => {
-                write!(f, "{}: is missing, expected {expected}", self.key)?
+                write!(f, "{}: missing, expected {expected}", self.key)?
             }
             FaultKind::Wrong { value, expected } => {
-                write!(f, "{}: is {value}, expected {expected}", self.key)?;
+                write!(f, "{}: invalid value {value}, expected {expected}", self.key)?;
             }
             FaultKind::Unknown { meant: Some(meant) } => {
-                write!(f, "{}: is not a known key, did you mean {meant}?", self.key)?;
+                write!(f, "{}: unknown key, did you mean {meant}?", self.key)?;
             }
-            FaultKind::Unknown { meant: None } => write!(f, "{}: is not a known key", self.key)?,
+            FaultKind::Unknown { meant: None } => write!(f, "{}: unknown key", self.key)?,
         }
         match &self.variable {
             Some(variable) => write!(f, " (set by {variable})"),
@@ -209,11 +209,14 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(failed)?.len();
     if bytes > FILE_BYTES_MAX {
-        return Err(failed(io::Error::new(io::ErrorKind::FileTooLarge, "it is longer than 1 MiB")));
+        return Err(failed(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            "the file is larger than 1 MiB",
+        )));
     }
     let text = text_of(fs::read(path).map_err(failed)?);
     text.map_err(|line| {
-        let what = format!("line {line} has characters that are not UTF-8; save it as UTF-8");
+        let what = format!("line {line} is not valid UTF-8; save the file as UTF-8");
         failed(io::Error::new(io::ErrorKind::InvalidData, what))
     })
 }
@@ -241,7 +244,7 @@ fn unseen_blank(text: &str) -> Option<String> {
     text.lines().enumerate().find_map(|(index, line)| {
         let found = line.chars().find(is_unseen)?;
         let (line, number) = (index + 1, u32::from(found));
-        Some(format!("\nline {line} has a blank U+{number:04X}, which looks like a space and is none: type it anew"))
+        Some(format!("\nline {line} contains the whitespace character U+{number:04X}; replace it with a normal space"))
     })
 }
 
@@ -254,7 +257,7 @@ fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, notes
     for level in above {
         let below = table.entry(level.clone()).or_insert_with(|| Value::Table(Table::new()));
         let Value::Table(below) = below else {
-            let expected = format!("{level} to be a table; it is set otherwise in the file");
+            let expected = format!("{level} to be a table, but the file sets it to another type");
             notes.variables.insert(key.clone(), variable.to_owned());
             notes.fault(&key, FaultKind::Wrong { value: shown(&Value::String(value)), expected });
             return;
@@ -293,22 +296,22 @@ pub struct Reader<'a> {
 impl<'t> Reader<'t> {
     /// Text that has to be there and not be empty.
     pub fn required_string(&self, key: &str) -> String {
-        self.required(key, "a text", some_text).unwrap_or_default()
+        self.required(key, "a string", some_text).unwrap_or_default()
     }
 
     /// Text that may be left out.
     pub fn string_or(&self, key: &str, default: &str) -> String {
-        self.optional(key, "a text", some_text).unwrap_or_else(|| default.to_owned())
+        self.optional(key, "a string", some_text).unwrap_or_else(|| default.to_owned())
     }
 
     /// Text that may be left out, or be empty, which is the same.
     pub fn string_or_empty(&self, key: &str) -> String {
-        self.optional(key, "a text", |found| found.text().map(str::to_owned)).unwrap_or_default()
+        self.optional(key, "a string", |found| found.text().map(str::to_owned)).unwrap_or_default()
     }
 
     /// Text that may be left out, without a default.
     pub fn optional_string(&self, key: &str) -> Option<String> {
-        self.optional(key, "a text", some_text)
+        self.optional(key, "a string", some_text)
     }
 
     /// True or false.
@@ -383,7 +386,7 @@ impl<'t> Reader<'t> {
         default_ms: u64,
     ) -> Duration {
         let expected = format!(
-            "a time from {} to {}, such as 1500 (milliseconds), \"30s\" or \"12h\"",
+            "a duration from {} to {}, such as 1500 (milliseconds), \"30s\" or \"12h\"",
             shown_ms(*range_ms.start()),
             shown_ms(*range_ms.end())
         );
@@ -395,7 +398,7 @@ impl<'t> Reader<'t> {
 
     /// A list of texts; empty if the key is left out.
     pub fn list_of_strings(&self, key: &str) -> Vec<String> {
-        self.list(key, "a list of texts", |text| (!text.is_empty()).then(|| text.to_owned()))
+        self.list(key, "a list of strings", |text| (!text.is_empty()).then(|| text.to_owned()))
     }
 
     /// Text in the form of a type of its own, such as an id; `expected` says in words what it is.

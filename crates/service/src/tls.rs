@@ -52,7 +52,7 @@ pub enum TlsError {
         source: io::Error,
     },
     /// A file is not PEM.
-    #[error("{} is not PEM", path.display())]
+    #[error("{} is not a valid PEM file", path.display())]
     NotPem {
         /// The file.
         path: PathBuf,
@@ -61,7 +61,7 @@ pub enum TlsError {
         source: rustls::pki_types::pem::Error,
     },
     /// A file that should hold a certificate or key holds none.
-    #[error("{} holds no {what}", path.display())]
+    #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
         path: PathBuf,
@@ -69,7 +69,7 @@ pub enum TlsError {
         what: &'static str,
     },
     /// A certificate cannot serve as an authority.
-    #[error("{origin} holds a certificate that cannot serve as an authority")]
+    #[error("{origin} contains a certificate that is not a valid CA certificate")]
     Authority {
         /// The file, or what else the certificate came from.
         origin: String,
@@ -78,7 +78,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// Certificate and key cannot be used together.
-    #[error("the certificate {} and the key {} cannot be used together", certificate.display(), key.display())]
+    #[error("cannot use certificate {} with key {}", certificate.display(), key.display())]
     Pair {
         /// The certificate's file.
         certificate: PathBuf,
@@ -89,7 +89,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// No verifier can be made of the authority.
-    #[error("clients cannot be verified with {}", path.display())]
+    #[error("cannot verify client certificates with {}", path.display())]
     Verifier {
         /// The authority's file.
         path: PathBuf,
@@ -134,7 +134,7 @@ pub fn client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
 pub fn client_config_without_certificate(
     authorities: &[CertificateDer<'static>],
 ) -> Result<ClientConfig, TlsError> {
-    let roots = roots(authorities, "the given authority")?;
+    let roots = roots(authorities, "the given CA")?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Provider)?;
@@ -319,7 +319,7 @@ impl LiveTls {
                     if said.as_ref() != Some(&text) {
                         tracing::warn!(
                             error = text,
-                            "certificates not reloaded; the former ones stay in use"
+                            "cannot reload certificates; keeping the previous ones"
                         );
                         said = Some(text);
                     }
@@ -468,7 +468,10 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |source| TlsError::Read { path: path.to_owned(), source };
     if fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
-        return Err(failed(io::Error::new(io::ErrorKind::FileTooLarge, "it is longer than 1 MiB")));
+        return Err(failed(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            "the file is larger than 1 MiB",
+        )));
     }
     fs::read(path).map_err(failed)
 }

@@ -61,7 +61,7 @@ fn refuse(error: &TicketError) -> Status {
         TicketError::Foreign => "TICKET_FOREIGN",
         TicketError::NotAllowed => "TICKET_NOT_ALLOWED",
     };
-    tracing::warn!(reason, "a ticket was refused");
+    tracing::warn!(reason, "ticket rejected");
     status(Code::PermissionDenied, reason, &error.to_string(), &[])
 }
 
@@ -80,12 +80,13 @@ impl Authorizer {
 
     fn proof(&self, metadata: &MetadataMap, now: Present) -> Result<SessionProof, Status> {
         let refused = |message: &str| {
-            tracing::warn!("a session proof was refused");
+            tracing::warn!("session proof rejected");
             status(Code::Unauthenticated, "SESSION_PROOF_INVALID", message, &[])
         };
         let value = metadata.get_bin(PROOF_HEADER);
-        let value = value.ok_or_else(|| refused("this call needs a session: log in first"))?;
-        let bytes = value.to_bytes().map_err(|_| refused("the session proof is not base64"))?;
+        let value = value.ok_or_else(|| refused("this call requires a session; log in first"))?;
+        let bytes =
+            value.to_bytes().map_err(|_| refused("the session proof is not valid base64"))?;
         if let Some(proof) =
             self.proofs.get(bytes.as_ref()).filter(|it| now.is_before(it.expires_unix_ms))
         {
@@ -95,7 +96,7 @@ impl Authorizer {
         let proof = now
             .check(verify, |error| matches!(error, ProofError::Expired { .. }))
             .map_err(|error| {
-                tracing::warn!("a session proof was refused");
+                tracing::warn!("session proof rejected");
                 let (text, facts) = (error.to_string(), error.facts());
                 status(Code::Unauthenticated, error.reason(), &text, &facts)
             })?
@@ -112,16 +113,16 @@ impl Authorizer {
             Refusal::Void => refuse(&TicketError::Expired),
             Refusal::Ended => {
                 let reason = "SESSION_CLOSED";
-                tracing::warn!(reason, "a ticket was refused");
-                let message = "the session is not open: log in again";
+                tracing::warn!(reason, "ticket rejected");
+                let message = "session expired or revoked; log in again";
                 status(Code::Unauthenticated, "SESSION_CLOSED", message, &[])
             }
             Refusal::Unknown => {
-                let message = "no metadata member says whether the session is open";
+                let message = "cannot verify the session: no metadata member responded";
                 status(Code::Unavailable, "SESSION_UNKNOWN", message, &[])
             }
             Refusal::TooMany => {
-                let message = "more sessions are served here than can be; try again in a while";
+                let message = "too many active sessions on this server; try again later";
                 let (code, reason) = (Code::ResourceExhausted, "OVERLOADED");
                 status_with_retry(code, reason, message, &[], OVERLOAD_PAUSE)
             }
@@ -190,7 +191,7 @@ impl Admitted {
         let used = self.used.fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes);
         if used > bytes_max {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
-            let message = "the ticket's bytes are used up; ask for another";
+            let message = "the ticket's byte allowance is exhausted; request a new ticket";
             return Err(status(Code::PermissionDenied, "TICKET_BUDGET", message, &[]));
         }
         Ok(())

@@ -87,7 +87,7 @@ impl Files {
         };
         if let Err(error) = files.take_up() {
             // A member does not end for its audit log, and the next line tries again.
-            tracing::error!(%error, "the cluster's audit log cannot be opened");
+            tracing::error!(%error, "cannot open the cluster audit log");
         }
         files
     }
@@ -219,7 +219,7 @@ impl Files {
     /// Compresses files that are closed, and removes the oldest, as far as there are too many.
     pub(crate) fn prune(&self, now_ms: u64) {
         if let Err(error) = self.try_prune(now_ms) {
-            tracing::warn!(%error, "old files of the cluster's audit log cannot be put away");
+            tracing::warn!(%error, "cannot clean up old cluster audit log files");
         }
     }
 

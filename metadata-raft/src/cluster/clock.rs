@@ -104,9 +104,9 @@ impl Clock {
             (0, 0) => {}
             (0, wrong) => tracing::warn!(
                 off_ms = -wrong,
-                "this member's clock is not that of the other members: set it; until then it goes by theirs"
+                "this member's clock differs from the other members'; using their time until it is corrected"
             ),
-            (_, 0) => tracing::info!("this member's clock is that of the other members again"),
+            (_, 0) => tracing::info!("this member's clock is back in sync"),
             _ => {}
         }
     }
@@ -207,7 +207,7 @@ async fn ask(group: &Group, channels: &MemberChannels, member: MemberId) -> Opti
         && key.verify(Domain::ClockReading, &group.cluster(), &bytes, &reading.signature).is_ok();
     if !good {
         // One bad reading would spoil the whole tick.
-        tracing::warn!(%member, "a member sent a clock reading that is not its own");
+        tracing::warn!(%member, "a member sent another member's clock reading");
     }
     good.then_some(reading)
 }

@@ -50,7 +50,7 @@ impl Room {
         if !self.is_low() || !ops.iter().any(takes_room) {
             return Ok(());
         }
-        let text = "the disks of the metadata members are nearly full: delete what is not needed, or enlarge them";
+        let text = "the metadata members' disks are nearly full";
         Err(status(Code::ResourceExhausted, "DISK_FULL", text, &[]))
     }
 }

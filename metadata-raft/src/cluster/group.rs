@@ -47,7 +47,7 @@ pub enum GroupError {
         source: Malformed,
     },
     /// The descriptor is refused.
-    #[error("the descriptor {} is refused", path.display())]
+    #[error("invalid descriptor {}", path.display())]
     Descriptor {
         /// The file.
         path: PathBuf,
@@ -56,7 +56,7 @@ pub enum GroupError {
         source: DescriptorError,
     },
     /// The layout is refused.
-    #[error("the layout {} is refused", path.display())]
+    #[error("invalid layout {}", path.display())]
     Layout {
         /// The file.
         path: PathBuf,
@@ -66,8 +66,8 @@ pub enum GroupError {
     },
     /// This process is not in the descriptor.
     #[error(
-        "this process is member {member} with key {key}, which the descriptor does not name; mount the \
-         volume of a member, or have an administrator sign a descriptor with this one"
+        "member {member} with key {key} is not in the descriptor; mount an existing member's volume, or ask \
+         an administrator to add this member"
     )]
     NotAMember {
         /// This process.

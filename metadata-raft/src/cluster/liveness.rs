@@ -57,7 +57,7 @@ impl Heard {
         let ran =
             state.looked.is_none_or(|looked| now.saturating_duration_since(looked) < STOPPED_AFTER);
         if !ran {
-            tracing::warn!("this member did not run for a while; it begins anew to listen");
+            tracing::warn!("this member was paused; resetting its failure detection timers");
             state.last.clear();
         }
         state.looked = Some(now);

@@ -113,7 +113,7 @@ impl MemberChannels {
                     all.insert(member.id, Arc::new(peer));
                 }
                 Err(error) => {
-                    tracing::error!(member = %member.id, %error, "a member cannot be reached");
+                    tracing::error!(member = %member.id, %error, "a member is unreachable");
                 }
             }
         }
@@ -194,7 +194,7 @@ impl MemberChannels {
         let Some(peer) = self.get(member) else { return };
         let mut greeted = peer.greeted.lock().unwrap_or_else(PoisonError::into_inner);
         if greeted.is_missed {
-            tracing::info!(%member, address = peer.address, "the member is reached again");
+            tracing::info!(%member, address = peer.address, "the member is reachable again");
         }
         *greeted = Greeted::now(votes);
     }
@@ -205,7 +205,7 @@ impl MemberChannels {
         let mut greeted = peer.greeted.lock().unwrap_or_else(PoisonError::into_inner);
         if !greeted.is_missed && greeted.at.elapsed() > UNREACHED_AFTER {
             greeted.is_missed = true;
-            tracing::warn!(%member, address = peer.address, cause, "a member cannot be reached");
+            tracing::warn!(%member, address = peer.address, cause, "a member is unreachable");
         }
     }
 

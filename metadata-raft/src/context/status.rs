@@ -8,7 +8,7 @@ use coffer_service::grpc::status::{status, status_with_retry};
 use tonic::{Code, Status};
 
 pub(crate) fn busy() -> Status {
-    let text = "the metadata group has more to do than it can take; try again shortly";
+    let text = "the metadata members are overloaded; try again shortly";
     status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
 }
 
@@ -23,15 +23,15 @@ pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
 
 /// The store could not be read. Where the disk failed this member ends for it, and the others have what it had.
 pub(crate) fn store_failed(error: TableError) -> Status {
-    tracing::error!(%error, "the metadata store could not be read");
-    let text = "the store of this metadata member cannot be read; try another one";
+    tracing::error!(%error, "cannot read the metadata store");
+    let text = "this metadata member cannot read its store; try another member";
     status(Code::Unavailable, "STORE_FAILED", text, &[])
 }
 
 pub(crate) fn query_refused(error: QueryError) -> Status {
     match error {
         QueryError::Store(error) => store_failed(error),
-        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "not allowed", &[]),
+        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "permission denied", &[]),
         QueryError::NotFound => {
             status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
         }
@@ -41,8 +41,8 @@ pub(crate) fn query_refused(error: QueryError) -> Status {
         QueryError::NoHistory { since } => {
             let facts = [("history_since", since.unwrap_or_default().to_string())];
             let text = match since {
-                Some(_) => "nothing is kept of that moment",
-                None => "the cluster is getting ready to read past moments; try again in a minute",
+                Some(_) => "no history is available for that time",
+                None => "history is not available yet; try again in a minute",
             };
             status(Code::FailedPrecondition, "NO_HISTORY", text, &facts)
         }

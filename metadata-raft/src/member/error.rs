@@ -36,7 +36,7 @@ pub enum MemberError {
     Tls(#[from] TlsError),
     /// The certificate is somebody else's.
     #[error(
-        "the certificate {} is not this member's: it has to name {expected}",
+        "the certificate {} does not belong to this member: it must be issued to {expected}",
         path.display()
     )]
     Certificate {
@@ -46,12 +46,12 @@ pub enum MemberError {
         expected: ProcessId,
     },
     /// A member's address in the descriptor is not one.
-    #[error("the descriptor names an address that cannot be used")]
+    #[error("the descriptor contains an invalid address")]
     Address(#[from] ChannelError),
     /// The volume was in use, and its store is gone.
     #[error(
-        "{} is gone, but this volume has been a member of cluster {cluster}; what this member had \
-         promised is lost with it: restore the volume, or retire the member and start a new one",
+        "{} is missing, but this volume was a member of cluster {cluster}; its Raft state is lost. Replace \
+         the member with one on an empty volume (`coffer member replace`)",
         path.display()
     )]
     StoreLost {
@@ -89,8 +89,7 @@ pub enum MemberError {
     Watch(#[from] WatchError),
     /// An administrator has taken this member out of the cluster.
     #[error(
-        "member {member} is not in the cluster's descriptor any more; its volume holds nothing the \
-         cluster needs"
+        "member {member} was removed from the cluster; its volume holds no data that the cluster needs"
     )]
     Dismissed {
         /// This member.
@@ -98,9 +97,9 @@ pub enum MemberError {
     },
     /// The other members have followed another log.
     #[error(
-        "most of the other members have another log than member {member}: its volume is from another time than \
-         theirs, or the cluster was founded once more. If theirs is the right one, give this member an empty volume \
-         (`coffer member replace`); if this one is, stop the others first. Nothing was changed"
+        "the log of member {member} has diverged from the majority's: a volume was restored from an old copy, \
+         or the cluster was bootstrapped again. If the majority is correct, give this member an empty volume \
+         (`coffer member replace`); otherwise stop the other members first. Nothing was changed"
     )]
     OtherLog {
         /// This member.

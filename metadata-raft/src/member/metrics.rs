@@ -33,18 +33,18 @@ pub(crate) fn show(
 ) -> Result<(), MetricsError> {
     type Read = fn(&Leadership) -> f64;
     let of_raft: [(&str, &str, Read); 4] = [
-        ("coffer_raft_has_leader", "Whether this member leads or follows a leader", |it| {
+        ("coffer_raft_has_leader", "1 if this member is the leader or follows one", |it| {
             flag(it.heard_of().is_some())
         }),
-        ("coffer_raft_is_leader", "Whether this member leads", |it| flag(it.is_mine())),
-        ("coffer_raft_voters", "How many members vote, as far as this one knows", |it| {
+        ("coffer_raft_is_leader", "1 if this member is the leader", |it| flag(it.is_mine())),
+        ("coffer_raft_voters", "Voting members known to this member", |it| {
             let metrics = it.raft.metrics();
             let voters = metrics.borrow().membership_config.membership().voter_ids().count();
             number(u64::try_from(voters).unwrap_or(0))
         }),
         (
             "coffer_raft_applied_index",
-            "The last entry of the Raft log that is applied here",
+            "Index of the last Raft log entry applied by this member",
             |it| {
                 let applied = it.raft.metrics().borrow().last_applied;
                 number(applied.map_or(0, |applied| applied.index))
@@ -61,11 +61,11 @@ pub(crate) fn show(
         Sample::single(number(of_log.upgrade().map_or(0, |sizes| LogStore::bytes(&sizes))))
     })?;
     let of_store = Arc::downgrade(store);
-    let help = "Size of the store of this member, the Raft log included";
+    let help = "Size of this member's store, including the Raft log";
     metrics.gauges("coffer_store_bytes", help, &[], move || {
         Sample::single(number(of_store.upgrade().map_or(0, |store| store.bytes())))
     })?;
-    let help = "Time that a synced write to the store took";
+    let help = "Latency of synced writes to the store";
     store.time_syncs(metrics.seconds("coffer_raft_fsync_seconds", help)?);
     Ok(())
 }
@@ -80,7 +80,7 @@ pub(crate) fn show_queues(metrics: &Metrics, reads: &Reads, proposer: &Proposer)
 
 /// How often another member began to lead, as far as this one has seen.
 pub(crate) fn leader_changes(metrics: &Metrics) -> Result<IntCounter, MetricsError> {
-    let help = "How often this member has seen another one begin to lead";
+    let help = "Leader changes seen by this member";
     metrics.counter("coffer_raft_leader_changes_total", help)
 }
 
@@ -111,28 +111,25 @@ impl OfLeader {
         Ok(Self {
             nodes_silent: gauge(
                 "coffer_nodes_silent",
-                "Storage nodes of the descriptor that have not reported lately; 0 where this member does not lead",
+                "Storage nodes that have not reported recently; 0 except on the leader",
             )?,
             former_layouts: gauge(
                 "coffer_former_layouts",
-                "Former layouts that still wait for their nodes; 0 where this member does not lead",
+                "Previous layouts waiting for nodes to verify their data; 0 except on the leader",
             )?,
             deleted_inodes: gauge(
                 "coffer_deleted_inodes",
-                "Files and directories that wait for their purge; 0 where this member does not lead",
+                "Deleted files and directories waiting to be purged; 0 except on the leader",
             )?,
             purge_overdue: gauge(
                 "coffer_purge_overdue_seconds",
-                "For how long the oldest of them could have been purged; 0 where this member does not lead",
+                "Time since the oldest deleted item became due for purging; 0 except on the leader",
             )?,
             homes_nearly_full: gauge(
                 "coffer_homes_nearly_full",
-                "Homes that have used more than 90 % of their quota; 0 where this member does not lead",
+                "Home directories above 90% of their quota; 0 except on the leader",
             )?,
-            peers_online: gauge(
-                "coffer_peers_online",
-                "People's machines that are online; 0 where this member does not lead",
-            )?,
+            peers_online: gauge("coffer_peers_online", "Peers online; 0 except on the leader")?,
         })
     }
 

@@ -48,7 +48,7 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
         pause = GARBAGE_LOOK_EVERY;
         if !matches!(collected, Ok(Ok(true))) {
             // A store that is damaged, or cannot be written, says so itself.
-            tracing::warn!(?collected, "garbage could not be collected");
+            tracing::warn!(?collected, "garbage collection failed");
             pause = GARBAGE_RETRY_AFTER;
         }
     }

@@ -45,7 +45,7 @@ fn time_for(request: &Request) -> Duration {
 }
 
 async fn within(limit: Duration, answer: impl Future<Output = Answer>) -> Answer {
-    let late = |_| Status::deadline_exceeded("the entries did not arrive in time");
+    let late = |_| Status::deadline_exceeded("timed out receiving log entries");
     timeout(limit, answer).await.map_err(late)?
 }
 

@@ -162,7 +162,8 @@ impl Connection {
         Failure<E>,
     > {
         self.channels.raft(self.target).ok_or_else(|| {
-            let reason = AnyError::error(format!("the descriptor names no member {}", self.target));
+            let reason =
+                AnyError::error(format!("member {} is not in the descriptor", self.target));
             Unreachable::from(reason).into()
         })
     }
@@ -195,7 +196,7 @@ async fn attended(
                 if seen.0 != now {
                     seen = (now, Instant::now());
                 } else if seen.1.elapsed() >= STALL_MAX {
-                    return Err(gone(AnyError::error("the receiver of a snapshot is stuck")));
+                    return Err(gone(AnyError::error("the snapshot receiver has stalled")));
                 }
             }
         }
@@ -237,7 +238,9 @@ impl RaftNetwork<TypeConfig> for Connection {
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, Failure> {
         if self.silence.is_kept() {
-            let reason = AnyError::error("this leader gives way: the others cannot reach it");
+            let reason = AnyError::error(
+                "this leader is stepping down because the other members cannot reach it",
+            );
             return Err(Unreachable::from(reason).into());
         }
         let client = self.client()?;
@@ -284,10 +287,10 @@ impl RaftNetwork<TypeConfig> for Connection {
     ) -> Result<SnapshotResponse<u64>, Refusal> {
         let (Some(last), SnapshotData::Own(view)) = (snapshot.meta.last_log_id, *snapshot.snapshot)
         else {
-            return Err(gone(AnyError::error("there is nothing in the snapshot to be sent")));
+            return Err(gone(AnyError::error("the snapshot to send is empty")));
         };
         let Some(mut client) = self.channels.snapshots(self.target) else {
-            let reason = format!("the descriptor names no member {}", self.target);
+            let reason = format!("member {} is not in the descriptor", self.target);
             return Err(gone(AnyError::error(reason)));
         };
         let membership = snapshot.meta.last_membership.clone();

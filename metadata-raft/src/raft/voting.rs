@@ -57,7 +57,7 @@ impl Voting {
             return Ok(());
         }
         self.state().refused = Some(leader);
-        let text = "this metadata member's store is new: it takes entries once it knows that others follow their leader";
+        let text = "this metadata member has a new store and accepts entries only after other members confirm the leader";
         Err(status(Code::Unavailable, "CATCHING_UP", text, &[]))
     }
 

@@ -117,19 +117,18 @@ impl AdminService for Admin {
                 && layouts.in_force().partition_bits() == next.partition_bits();
             if !follows {
                 let text = format!(
-                    "version {} of the layout is in force, with {} partition bits: plan again",
+                    "the current layout is version {}, with {} partition bits; plan the change again",
                     layouts.in_force().version(),
                     layouts.in_force().partition_bits()
                 );
                 return Err(status(Code::FailedPrecondition, "NOT_NEXT", &text, &[]));
             }
             if next.nodes().iter().any(|node| descriptor.node_key(*node).is_none()) {
-                let text = "the layout names a storage node that the descriptor does not";
+                let text = "the layout includes a storage node that is not in the descriptor";
                 return Err(status(Code::FailedPrecondition, "NOT_IN_DESCRIPTOR", text, &[]));
             }
             if layouts.former().len() >= FORMER_LAYOUTS_MAX {
-                let text = "too many layouts wait for their nodes to prove their shares; see `coffer \
-                            repair status`";
+                let text = "too many layout changes are still in progress; see `coffer repair status`";
                 return Err(status(Code::FailedPrecondition, "LAYOUTS_PENDING", text, &[]));
             }
             Ok(Checked::Next)
@@ -155,15 +154,16 @@ impl AdminService for Admin {
         if order.len() > ORDER_BYTES_MAX || signatures.len() > SIGNATURES_MAX {
             return Err(invalid(
                 "ORDER_TOO_LARGE",
-                "an order is a few bytes, with a few signatures",
+                "the order is too large or has too many signatures",
             ));
         }
         let order = Vec::from(order);
         let decoded: Order = decode("order", &order).map_err(|error| refused(&error))?;
         let signatures =
             signatures.iter().map(signature).collect::<Option<Vec<(PublicKey, Signature)>>>();
-        let signatures = signatures
-            .ok_or_else(|| invalid("SIGNATURE_INVALID", "a key has 32 bytes and a signature 64"))?;
+        let signatures = signatures.ok_or_else(|| {
+            invalid("SIGNATURE_INVALID", "a key must be 32 bytes and a signature 64 bytes")
+        })?;
         let number = decoded.number;
         let (cluster, bytes, by) = (self.context.cluster(), order.clone(), signatures.clone());
         let what = decoded.what.clone();
@@ -179,12 +179,14 @@ impl AdminService for Admin {
                     .map_err(query_refused)?
                     .is_some_and(|found| found.home.is_some())
             {
-                let text = "that is a group, which has no sessions; take it off the lists it is on";
+                let text = "a group cannot be suspended; remove it from access lists instead";
                 return Err(invalid("NAME_INVALID", text));
             }
             let last = query::policy(view).map_err(store_failed)?.order_number;
             if last.checked_add(1) != Some(number) {
-                let text = format!("the last order has number {last}: sign it with the next one");
+                let text = format!(
+                    "the last order has number {last}; sign this order with the next number"
+                );
                 return Err(status(Code::FailedPrecondition, "NOT_NEXT", &text, &[]));
             }
             Ok(Checked::Next)
@@ -292,7 +294,7 @@ impl Admin {
             group.descriptor().administrators.contains(key)
                 && query.is_signed_by(&group.cluster(), key, signature, group.clock.unix_ms())
         });
-        let text = "the request is not signed by an administrator of the cluster, or was signed too long ago";
+        let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
         let refused = || status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]);
         signed.map(|(key, _)| key).ok_or_else(refused)
     }
@@ -341,8 +343,8 @@ impl Admin {
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
         reading(move || {
             if !is_there(&confirmed.view)? {
-                let text = "something else was changed in the meantime, or not all members understand \
-                            this change yet: look again, and sign anew";
+                let text = "the cluster changed concurrently, or some members do not support this change yet; check the \
+                    current state and sign again";
                 return Err(status(Code::Aborted, "NOT_APPLIED", text, &[]));
             }
             query::revision(&confirmed.view).map_err(store_failed)
@@ -374,8 +376,8 @@ fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<
         None => Ok(()),
         Some(node) => {
             let text = format!(
-                "storage node {node} still has chunks by a layout that is not retired: drain it, and \
-                 wait until its copies are elsewhere"
+                "storage node {node} still holds chunks under an active layout; drain it and wait until other \
+                 nodes hold verified copies"
             );
             Err(status(Code::FailedPrecondition, "NODE_IN_USE", &text, &[]))
         }
@@ -390,8 +392,8 @@ fn keeps_layouts(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<
     if signed.iter().all(is_theirs) {
         return Ok(());
     }
-    let text = "a layout that is not retired is signed by an administrator this descriptor leaves out: have \
-                one that stays sign the next layout first, and wait until it is proven";
+    let text = "an active layout is signed by an administrator that this descriptor removes; have a remaining \
+        administrator sign a new layout, and wait until the nodes have verified it";
     Err(status(Code::FailedPrecondition, "LAYOUT_UNSIGNED", text, &[]))
 }
 

@@ -118,11 +118,11 @@ impl AuditService for Audit {
             };
             let sight = Sight { viewer, query, person };
             let found = page(&folder, &wanted, |line| sight.show(line)).map_err(|error| {
-                tracing::error!(%error, "the cluster's audit log cannot be read");
-                let text = "the audit log of this metadata member cannot be read";
+                tracing::error!(%error, "cannot read the cluster audit log");
+                let text = "this metadata member cannot read its audit log";
                 status(Code::Unavailable, "STORE_FAILED", text, &[])
             })?;
-            let text = "the page token belongs to another listing";
+            let text = "the page token belongs to a different listing";
             let found = found.map_err(|_| invalid("PAGE_TOKEN", text))?;
             let mut answer = pb::ListEventsResponse {
                 next_page_token: found.next.unwrap_or_default(),
@@ -195,14 +195,17 @@ impl Audit {
         let key = <[u8; 32]>::try_from(signed.key.as_ref()).map(PublicKey::from_bytes);
         let signature = <[u8; 64]>::try_from(signed.signature.as_ref()).map(Signature::from_bytes);
         let (Ok(key), Ok(signature)) = (key, signature) else {
-            return Err(invalid("SIGNATURE_INVALID", "a key has 32 bytes and a signature 64"));
+            return Err(invalid(
+                "SIGNATURE_INVALID",
+                "a key must be 32 bytes and a signature 64 bytes",
+            ));
         };
         let is_named = group.descriptor().administrators.contains(&key);
         let now_ms = group.clock.unix_ms();
         if is_named && query.is_signed_by(&group.cluster(), &key, &signature, now_ms) {
             return Ok(key);
         }
-        let text = "the request is not signed by an administrator of the cluster, or was signed too long ago";
+        let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
         Err(status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]))
     }
 }
@@ -214,7 +217,7 @@ fn lines_max(asked: u32) -> usize {
 
 fn query_of(message: &pb::ListEventsRequest) -> Result<EventQuery, Status> {
     if message.inodes.len() > EVENT_FILTERS_MAX || message.actions.len() > EVENT_FILTERS_MAX {
-        return Err(invalid("QUERIES", "events are asked for by at most 64 objects or actions"));
+        return Err(invalid("QUERIES", "at most 64 objects or actions are allowed per query"));
     }
     Ok(EventQuery {
         member: message.member.clone(),

@@ -102,7 +102,7 @@ impl DirectoryService for Directory {
                 note.acts(acts::grouped(acts));
                 Err(bundle_refused(&rejection))
             }
-            Reply::System => Err(status(Code::Internal, "REPLY", "a reply to something else", &[])),
+            Reply::System => Err(status(Code::Internal, "REPLY", "unexpected reply type", &[])),
         }
     }
 
@@ -131,7 +131,7 @@ impl DirectoryService for Directory {
                 list.push(answer.inspect_err(|_| note.acts(vec![asked.clone()]))?);
                 looked_at.push(answers.take_read().unwrap_or(asked));
                 if answers.bytes() > ANSWER_BYTES_MAX {
-                    let text = "the answers are too long together; ask for less at a time";
+                    let text = "the response is too large; send fewer queries per request";
                     return Err(invalid("ANSWER_TOO_LARGE", text));
                 }
             }
@@ -176,7 +176,8 @@ impl DirectoryService for Directory {
         let first_after = match &message.after[..] {
             [] => None,
             tag => Some(
-                NameTag::try_from(tag).map_err(|_| invalid("TAGS", "a name tag has 32 bytes"))?,
+                NameTag::try_from(tag)
+                    .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))?,
             ),
         };
         let confirmed = self.view().await?;
@@ -206,7 +207,7 @@ impl DirectoryService for Directory {
                         && listing.deleted == message.deleted
                         && listing.at == message.at;
                     if !same {
-                        let text = "the page token belongs to another listing";
+                        let text = "the page token belongs to a different listing";
                         return Err(invalid("PAGE_TOKEN", text));
                     }
                     // Whoever has lost access is given no further page of what was there before.
@@ -326,7 +327,7 @@ impl DirectoryService for Directory {
         let message = request.into_inner();
         let below = inode(&message.inode)?;
         if message.bytes == 0 || message.bytes > TICKET_BYTES_MAX {
-            return Err(invalid("TICKET_BYTES", "a ticket is for 1 byte to 1 GiB"));
+            return Err(invalid("TICKET_BYTES", "a ticket must cover 1 byte to 1 GiB"));
         }
         // What the ticket is for ends in a commit, which is judged by log time.
         let ticked = self.proposer.tick().await;
@@ -364,7 +365,7 @@ impl Directory {
         note: &Note,
     ) -> Result<Vec<Act>, Status> {
         if submission.len() > SUBMISSION_BYTES_MAX {
-            let text = "a submission has at most 4 MiB".to_owned();
+            let text = "a submission must be at most 4 MiB".to_owned();
             return Err(bundle_refused(&BundleRejection::Malformed(text)));
         }
         let (cluster, bytes) = (self.context.cluster(), submission.to_vec());
@@ -429,7 +430,7 @@ fn fresh_enough(
         return Ok(revision);
     }
     let facts = [("revision", revision.to_string()), ("min_revision", min_revision.to_string())];
-    let text = "the caller has seen a later revision than this group has";
+    let text = "the client has seen a later revision than the cluster's latest";
     let retry = std::time::Duration::from_millis(300);
     Err(status_with_retry(Code::Unavailable, "BEHIND", text, &facts, retry))
 }
@@ -505,7 +506,7 @@ fn page_size(asked: u32) -> Result<usize, Status> {
     match asked {
         0 => Ok(PAGE_SIZE),
         1..=PAGE_SIZE_MAX => Ok(usize::try_from(asked).unwrap_or(PAGE_SIZE)),
-        _ => Err(invalid("PAGE_SIZE", "a page has at most 1000 entries")),
+        _ => Err(invalid("PAGE_SIZE", "the page size must be at most 1000")),
     }
 }
 
@@ -518,7 +519,7 @@ fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Stat
     if token.is_empty() {
         return Ok(None);
     }
-    let refused = || invalid("PAGE_TOKEN", "the page token belongs to another listing");
+    let refused = || invalid("PAGE_TOKEN", "the page token belongs to a different listing");
     let rest = token.strip_prefix("1.").ok_or_else(refused)?;
     let (inode, before) = rest.split_once('.').ok_or_else(refused)?;
     let before: u64 = before.parse().map_err(|_| refused())?;

@@ -72,12 +72,15 @@ pub(crate) struct Asked {
 impl Asked {
     pub(crate) fn new(descriptor: &[u8], key: &[u8], signature: &[u8]) -> Result<Self, Status> {
         if descriptor.len() > DESCRIPTOR_BYTES_MAX {
-            return Err(invalid("DESCRIPTOR_TOO_LARGE", "the descriptor is too long"));
+            return Err(invalid("DESCRIPTOR_TOO_LARGE", "the descriptor is too large"));
         }
         let key = <[u8; 32]>::try_from(key);
         let signature = <[u8; 64]>::try_from(signature);
         let (Ok(key), Ok(signature)) = (key, signature) else {
-            return Err(invalid("SIGNATURE_INVALID", "a key has 32 bytes and a signature 64"));
+            return Err(invalid(
+                "SIGNATURE_INVALID",
+                "a key must be 32 bytes and a signature 64 bytes",
+            ));
         };
         let token = (PublicKey::from_bytes(key), Signature::from_bytes(signature));
         Ok(Self { descriptor: descriptor.to_vec(), token })
@@ -117,7 +120,7 @@ impl Vouching {
             let next = asked.decode()?;
             policy_of(&former)?;
             if !former.has_token_signed(&cluster, &asked.descriptor, &[asked.token]) {
-                let text = "the join token is not that of the cluster's policy";
+                let text = "the join token does not match the cluster's replacement policy";
                 return Err(status(Code::PermissionDenied, "WRONG_TOKEN", text, &[]));
             }
             if former.number.checked_add(1) != Some(next.number)
@@ -211,7 +214,9 @@ impl JoinService for Join {
             match wanted.kind() {
                 pb::SeatKind::Member => find_member(&descriptor, &wanted),
                 pb::SeatKind::Node => find_node(&context, &view, &descriptor, policy, &wanted),
-                pb::SeatKind::Unspecified => Err(no_such_seat("say what the place is for")),
+                pb::SeatKind::Unspecified => {
+                    Err(no_such_seat("the role to replace is not specified"))
+                }
             }
         });
         Ok(Response::new(pb::FindSeatResponse { lost: lost.await? }))
@@ -271,7 +276,7 @@ impl Join {
         askers.retain(|_, asked| now.saturating_duration_since(*asked) < ASK_EVERY);
         let asked = (peer.clone(), call);
         if askers.len() >= ASKERS_MAX || askers.contains_key(&asked) {
-            let text = "a newcomer asks too often; try again shortly";
+            let text = "too many join requests; try again shortly";
             let retry = ASK_EVERY;
             return Err(status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], retry));
         }
@@ -311,7 +316,7 @@ impl Join {
                 let answer = contained(client.vouch_replacement(request));
                 match timeout(VOUCH_TIMEOUT, answer).await {
                     Ok(answer) => answer.map(|answer| (key, answer.into_inner().signature)),
-                    Err(_) => Err(Status::deadline_exceeded("a member does not answer")),
+                    Err(_) => Err(Status::deadline_exceeded("a member timed out")),
                 }
             });
         }
@@ -346,8 +351,8 @@ impl Join {
 
 fn policy_of(descriptor: &Descriptor) -> Result<&ReplacementPolicy, Status> {
     descriptor.replacement.as_ref().ok_or_else(|| {
-        let text = "this cluster has no policy for replacing lost volumes; an administrator has to add \
-                    this process, or set one with `coffer join policy`";
+        let text = "automatic replacement is disabled; an administrator must add this server, or enable it with `coffer \
+            cluster auto-replace`";
         status(Code::FailedPrecondition, "NO_POLICY", text, &[])
     })
 }
@@ -393,8 +398,7 @@ fn check_new(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), 
             after += 1;
         }
     }
-    let text = "this volume belonged to the cluster once and does not any more; it holds nothing the \
-                cluster needs: start with a new one";
+    let text = "this volume was removed from the cluster and holds no data that the cluster needs; start with an empty volume";
     Err(status(Code::PermissionDenied, "DISMISSED", text, &[]))
 }
 
@@ -402,7 +406,7 @@ fn check_understood(view: &View) -> Result<(), Status> {
     if query::core_version(view).map_err(store_failed)? >= CORE_VERSION_REPLACEMENT {
         return Ok(());
     }
-    let text = "not all members of the cluster understand replacements yet";
+    let text = "some members do not support automatic replacement yet; upgrade them";
     Err(status_with_retry(Code::FailedPrecondition, "CORE_VERSION", text, &[], RETRY_MAX))
 }
 
@@ -411,7 +415,7 @@ fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
     if !layouts.in_force().nodes().contains(&lost) || layouts.former().len() < FORMER_LAYOUTS_MAX {
         return Ok(());
     }
-    let text = "too many layouts wait for their nodes to prove their shares";
+    let text = "too many layout changes are still in progress";
     Err(status_with_retry(Code::FailedPrecondition, "LAYOUTS_PENDING", text, &[], RETRY_MAX))
 }
 
@@ -421,7 +425,7 @@ fn find_member(descriptor: &Descriptor, wanted: &pb::FindSeatRequest) -> Result<
     let is_it = |id: MemberId, address: &str| id.to_string() == *replaces || address == replaces;
     let found = descriptor.members.iter().find(|member| is_it(member.id, &member.address));
     found.map(|member| member.id.to_string()).ok_or_else(|| {
-        no_such_seat("the descriptor names no member with this id or address: say whom to replace")
+        no_such_seat("no member has this ID or address; set `replaces` to the member to replace")
     })
 }
 
@@ -445,8 +449,8 @@ fn find_node(
         let found = nodes().find(|node| is_it(node.id)).map(|node| node.id.to_string());
         return found.ok_or_else(|| {
             no_such_seat(
-                "no storage node has this id or address: whom it shall replace is named wrongly, or an \
-                 administrator has to give it a place of its own (`coffer node add`)",
+                "no storage node has this ID or address; correct `replaces`, or ask an administrator to add \
+                 this node (`coffer node add`)",
             )
         });
     }
@@ -461,12 +465,12 @@ fn find_node(
     match (lost.next(), lost.next()) {
         (Some(node), None) => Ok(node.to_string()),
         (Some(_), Some(_)) => {
-            let text = "several storage nodes of this zone are silent: name the one to replace";
+            let text = "several storage nodes in this zone are unreachable; set `replaces` to the one to replace";
             Err(status(Code::FailedPrecondition, "AMBIGUOUS_SEAT", text, &[]))
         }
         (None, _) => match in_zone.iter().map(|node| silent(*node)).max() {
             Some(longest) => Err(not_silent(longest, policy.silent_ms_min)),
-            None => Err(no_such_seat("the descriptor names no storage node in this zone")),
+            None => Err(no_such_seat("the descriptor has no storage node in this zone")),
         },
     }
 }
@@ -490,7 +494,7 @@ fn is_named(descriptor: &Descriptor, peer: &ProcessId) -> bool {
 }
 
 fn not_yours() -> Status {
-    let text = "a newcomer asks for itself only, with its own certificate";
+    let text = "a server can request to join only for itself, with its own certificate";
     status(Code::PermissionDenied, "NOT_YOURS", text, &[])
 }
 
@@ -502,7 +506,7 @@ fn not_silent(silent: Duration, wanted_ms: u64) -> Status {
     let wanted = Duration::from_millis(wanted_ms);
     let left = wanted.saturating_sub(silent);
     let text = format!(
-        "the old volume was heard from {} s ago; it can be replaced when it has been silent for {} s",
+        "the old volume was last seen {} s ago; it can be replaced once it has been unreachable for {} s",
         silent.as_secs(),
         wanted.as_secs()
     );
@@ -513,11 +517,11 @@ fn not_silent(silent: Duration, wanted_ms: u64) -> Status {
 }
 
 fn changed() -> Status {
-    let text = "the descriptor has changed in the meantime: look again, and sign anew";
+    let text = "the descriptor changed concurrently; check the current state and sign again";
     status_with_retry(Code::Aborted, "NOT_NEXT", text, &[], CHANGED_RETRY)
 }
 
 fn no_majority() -> Status {
-    let text = "too few members vouch for the replacement";
+    let text = "too few members approved the replacement";
     status_with_retry(Code::Unavailable, "NO_QUORUM", text, &[], Duration::from_secs(1))
 }

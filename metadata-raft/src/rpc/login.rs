@@ -70,7 +70,7 @@ pub(crate) struct LoginCounters {
 impl LoginCounters {
     pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
         let outcomes = ["finished", "unfinished", "limited"];
-        let help = "Logins by their outcome; whoever has a wrong password begins one and does not finish it";
+        let help = "Logins, by outcome; a wrong password appears as a login that starts but does not finish";
         let [finished, unfinished, limited] =
             metrics.counters("coffer_logins_total", help, "outcome", outcomes)?;
         Ok(Self { finished, unfinished, limited })
@@ -117,7 +117,7 @@ impl LoginService for Login {
             true => Some(CredentialId::generate().map_err(|_| no_randomness())?),
             // With the key that all passwords once shared, the former ones could be tried again.
             false if has_credential => {
-                let text = "this program is too old to change the password: use a newer one";
+                let text = "this client is too old to change the password; upgrade Coffer";
                 return Err(status(Code::FailedPrecondition, "CLIENT_TOO_OLD", text, &[]));
             }
             false => None,
@@ -171,7 +171,7 @@ impl LoginService for Login {
             return self.context.forward(leader, request, call).await;
         }
         let bytes = <[u8; 32]>::try_from(request.get_ref().certificate_hash.as_ref());
-        let text = "a certificate hash has 32 bytes";
+        let text = "a certificate hash must be 32 bytes";
         let hash = Hash::from_bytes(bytes.map_err(|_| invalid("HASH_INVALID", text))?);
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -180,7 +180,7 @@ impl LoginService for Login {
             let session = CertificateHash::from_hash(hash);
             let log_time = query::log_time(view).map_err(store_failed)?;
             let found = query::sealed_session(view, &session).map_err(store_failed)?;
-            let text = "no sealed keys are kept for this session; log in again";
+            let text = "no encrypted keys are stored for this session; log in again";
             let found =
                 found.ok_or_else(|| status(Code::NotFound, "SESSION_UNKNOWN", text, &[]))?;
             Ok(pb::GetSealedSessionResponse {
@@ -330,16 +330,16 @@ fn user_name(text: &str) -> Result<UserName, Status> {
 }
 
 fn no_randomness() -> Status {
-    status(Code::Internal, "NO_RANDOMNESS", "the system gave no random bytes", &[])
+    status(Code::Internal, "NO_RANDOMNESS", "cannot get random bytes from the system", &[])
 }
 
 fn malformed() -> Status {
-    invalid("LOGIN_MESSAGE", "the message is not one of the login protocol")
+    invalid("LOGIN_MESSAGE", "invalid login protocol message")
 }
 
 /// The attempt is not known here (any more): the login has to begin again.
 fn attempt_gone() -> Status {
-    let text = "this login took too long, or its server changed: begin it again";
+    let text = "the login timed out or its server changed; log in again";
     status(Code::FailedPrecondition, "LOGIN_EXPIRED", text, &[])
 }
 
@@ -385,7 +385,7 @@ impl Attempts {
                 .retain(|_, (_, since)| now.saturating_duration_since(*since) < ATTEMPT_AGE_MAX);
         }
         if attempts.len() >= ATTEMPTS_MAX {
-            let text = "too many logins are under way; try again shortly";
+            let text = "too many logins are in progress; try again shortly";
             let retry = Duration::from_secs(5);
             return Err(status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], retry));
         }

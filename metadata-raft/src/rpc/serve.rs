@@ -185,7 +185,7 @@ impl MemberService for Internal {
         let member = self.raft_peer(&request).await?;
         let append = decode_append(&request.get_ref().message).map_err(malformed)?;
         if append.vote.leader_id.node_id != member.as_u64() {
-            return Err(denied("a member leads in its own name only"));
+            return Err(denied("the leader ID does not match the calling member"));
         }
         self.context.voting.check_leader(append.vote)?;
         let answer =
@@ -203,7 +203,7 @@ impl MemberService for Internal {
         let member = self.raft_peer(&request).await?;
         let vote = decode_vote_request(&request.get_ref().message).map_err(malformed)?;
         if vote.vote.leader_id.node_id != member.as_u64() {
-            return Err(denied("a member stands for election in its own name only"));
+            return Err(denied("the candidate ID does not match the calling member"));
         }
         self.candidacy.check().await?;
         let log_end = vote.last_log_id;
@@ -219,7 +219,7 @@ impl MemberService for Internal {
         request: Request<pb::InstallSnapshotRequest>,
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
         self.context.member(&request)?;
-        let text = "snapshots come as streams: use SnapshotService";
+        let text = "snapshots must be streamed; use SnapshotService";
         Err(status(Code::Unimplemented, "NO_SNAPSHOTS", text, &[]))
     }
 
@@ -260,8 +260,8 @@ impl MemberService for Internal {
         if other_log {
             tracing::error!(
                 node = %report.node,
-                "a storage node has followed another log than this one: the metadata group has lost its end, or began \
-                 anew; the node forgets nothing"
+                "a storage node followed a different log: the metadata group lost recent entries or was \
+                 bootstrapped again; the node has suspended garbage collection"
             );
         }
         let logged = logged.iter().find(|logged| logged.node == report.node);
@@ -286,7 +286,7 @@ impl MemberService for Internal {
         };
         let news = self.nodes.report(&report, condition, logged, Instant::now());
         let news = news.map_err(|Stale(newest)| {
-            let text = "a later report of this storage node is known";
+            let text = "a newer report from this storage node exists";
             let facts = [("number", newest.to_string())];
             status(Code::FailedPrecondition, "STALE_REPORT", text, &facts)
         })?;
@@ -347,7 +347,7 @@ impl MemberService for Internal {
             if known.contains(&proof) {
                 return Ok(Response::new(pb::ProveShareResponse {}));
             }
-            let text = "the proof is not of the layout in force, or an older one: compare again";
+            let text = "the proof is not for the current layout or a previous one; compare again";
             Err(status(Code::FailedPrecondition, "PROOF_REFUSED", text, &[]))
         })
         .await
@@ -439,7 +439,7 @@ impl MemberService for Internal {
     ) -> Result<Response<pb::TakeLeadResponse>, Status> {
         let member = self.context.member(&request)?;
         if self.context.leadership.leader() != Some(member) {
-            return Err(denied("the lead is handed over by who has it"));
+            return Err(denied("only the leader can hand over leadership"));
         }
         self.context.here()?;
         self.candidacy.check().await?;
@@ -498,7 +498,7 @@ fn speaks_for(caller: Process, node: NodeId) -> Result<(), Status> {
     match caller {
         Process::Member(_) => Ok(()),
         Process::Node(caller) if caller == node => Ok(()),
-        Process::Node(_) => Err(denied("a storage node speaks for itself only")),
+        Process::Node(_) => Err(denied("the node ID does not match the calling storage node")),
     }
 }
 
@@ -509,20 +509,20 @@ impl Internal {
         message: &pb::ReportNodeRequest,
     ) -> Result<(NodeReport, Signature), Status> {
         if message.report.len() > REPORT_BYTES_MAX {
-            return Err(invalid("REPORT", "the report is too long"));
+            return Err(invalid("REPORT", "the report is too large"));
         }
         let report: NodeReport = decode("node report", &message.report).map_err(malformed)?;
         speaks_for(caller, report.node)?;
         let signature: [u8; 64] = message.signature[..]
             .try_into()
-            .map_err(|_| invalid("REPORT", "a signature has 64 bytes"))?;
+            .map_err(|_| invalid("REPORT", "a signature must be 64 bytes"))?;
         let signature = Signature::from_bytes(signature);
         let group = &self.context.group;
         let signed = group.descriptor().node_key(report.node).is_some_and(|key| {
             key.verify(Domain::NodeReport, &group.cluster(), &message.report, &signature).is_ok()
         });
         if !signed {
-            return Err(denied("the report is not signed by the storage node it is about"));
+            return Err(denied("the report is not signed by the storage node that it describes"));
         }
         Ok((report, signature))
     }
@@ -530,7 +530,8 @@ impl Internal {
     /// The node that a call is about, which has to be the caller.
     fn asks_for_itself<M>(&self, request: &Request<M>, node: &[u8]) -> Result<NodeId, Status> {
         let caller = self.context.process(request)?;
-        let node = NodeId::try_from(node).map_err(|_| invalid("NODE", "a node id has 16 bytes"))?;
+        let node =
+            NodeId::try_from(node).map_err(|_| invalid("NODE", "a node ID must be 16 bytes"))?;
         speaks_for(caller, node)?;
         Ok(node)
     }
@@ -544,7 +545,7 @@ impl Internal {
         signature: &[u8],
     ) -> Result<Signature, Status> {
         let signature = <[u8; 64]>::try_from(signature)
-            .map_err(|_| invalid("SIGNATURE_INVALID", "a signature has 64 bytes"))?;
+            .map_err(|_| invalid("SIGNATURE_INVALID", "a signature must be 64 bytes"))?;
         let signature = Signature::from_bytes(signature);
         let group = &self.context.group;
         let good = group
@@ -554,7 +555,7 @@ impl Internal {
         if good {
             Ok(signature)
         } else {
-            Err(denied("it is not signed by the storage node it is about"))
+            Err(denied("the message is not signed by the storage node that it describes"))
         }
     }
 }

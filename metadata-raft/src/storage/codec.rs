@@ -155,7 +155,7 @@ fn after_version<'a>(what: &'static str, bytes: &'a [u8]) -> Result<&'a [u8], Ma
     match bytes.split_first() {
         Some((&VERSION, rest)) => Ok(rest),
         Some((version, _)) => {
-            Err(Malformed { what, reason: format!("version {version} is not known here") })
+            Err(Malformed { what, reason: format!("unsupported version {version}") })
         }
         None => Err(Malformed { what, reason: "it is empty".to_owned() }),
     }
@@ -185,7 +185,7 @@ pub(crate) fn decode_entry(bytes: Vec<u8>) -> Result<Entry, Malformed> {
     after_version(what, &bytes)?;
     let mut bytes = Bytes::from(bytes);
     if bytes.len() < ENTRY_HEAD_BYTES {
-        return Err(wrong("it ends within its head"));
+        return Err(wrong("truncated header"));
     }
     let payload = bytes.split_off(ENTRY_HEAD_BYTES);
     let log_id: LogIdForm = decode(what, &bytes[1..ENTRY_HEAD_BYTES - 1])?;
@@ -195,7 +195,7 @@ pub(crate) fn decode_entry(bytes: Vec<u8>) -> Result<Entry, Malformed> {
         (KIND_MEMBERSHIP, payload) => {
             EntryPayload::Membership(decode::<MembershipForm>(what, &payload)?.into())
         }
-        _ => return Err(wrong("its kind is not known here")),
+        _ => return Err(wrong("unknown entry type")),
     };
     Ok(Entry { log_id: log_id.into(), payload })
 }

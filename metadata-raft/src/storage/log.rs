@@ -349,8 +349,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         if self.store.applied_index().is_some_and(|applied| log_id.index <= applied) {
             let reason = format!(
-                "the leader has other entries from {} on, which are committed and applied here: one of the two volumes is \
-                 from another time",
+                "the leader's entries from {} onwards conflict with entries already applied here: one of the \
+                 two volumes was restored from an old copy",
                 log_id.index
             );
             self.store.poison().set_damaged(reason.clone());

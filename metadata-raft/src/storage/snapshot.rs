@@ -44,19 +44,19 @@ pub(crate) enum SnapshotData {
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
     /// The sender's version is not known here.
-    #[error("snapshots of version {0} are not known here")]
+    #[error("unsupported snapshot version {0}")]
     Version(u8),
     /// Its state is of a later version of the state machine than this program has.
     #[error(
-        "the snapshot is of version {0} of the state machine, and this member knows versions up to \
-         {CORE_VERSION_MAX}: start a newer program there"
+        "the snapshot has core version {0}, but this member supports versions up to {CORE_VERSION_MAX}; \
+         upgrade this member"
     )]
     LaterState(u32),
     /// It is of another cluster.
-    #[error("the snapshot is of cluster {0}")]
+    #[error("the snapshot belongs to cluster {0}")]
     Foreign(ClusterId),
     /// A message is not what it should be.
-    #[error("a message of the snapshot cannot be read")]
+    #[error("cannot parse a snapshot message")]
     Malformed(#[source] Malformed),
     /// The messages do not go together.
     #[error("the snapshot is damaged: {0}")]
@@ -118,7 +118,7 @@ impl Header {
     /// Reads the first message of a stream, which has to be of this cluster.
     pub(crate) fn decode(message: &[u8], own: &ClusterId) -> Result<Self, SnapshotError> {
         let Part::Header { cluster, vote, last, membership } = decode_part(message)? else {
-            return Err(SnapshotError::Damaged("it does not begin with a header"));
+            return Err(SnapshotError::Damaged("missing header"));
         };
         if cluster != *own {
             return Err(SnapshotError::Foreign(cluster));
@@ -180,7 +180,7 @@ pub(crate) fn stream(
 fn put_row(piece: &mut Vec<u8>, table: Table, key: &[u8], value: &[u8]) -> Result<(), StoreError> {
     let too_long = |_| StoreError::Read {
         what: "a row for a snapshot",
-        reason: "it is longer than any row can be".to_owned(),
+        reason: "the row exceeds the maximum size".to_owned(),
     };
     piece.push(table as u8);
     piece.extend_from_slice(&u32::try_from(key.len()).map_err(too_long)?.to_le_bytes());
@@ -203,8 +203,7 @@ fn take_row(bytes: &[u8]) -> Result<Option<(Row<'_>, usize)>, SnapshotError> {
         return Err(SnapshotError::Damaged("a row is too long"));
     }
     let table = Table::ALL.get(usize::from(table)).copied();
-    let table =
-        table.ok_or(SnapshotError::Damaged("a row is of a table that is not known here"))?;
+    let table = table.ok_or(SnapshotError::Damaged("a row belongs to an unknown table"))?;
     let Some(row) = rest.get(..both) else { return Ok(None) };
     let (key, value) = row.split_at(key);
     Ok(Some((Row { table, key, value }, ROW_HEAD_BYTES + both)))
@@ -263,12 +262,12 @@ impl Receiving {
     /// Takes the next message; says whether it was the last.
     pub(crate) fn take(&mut self, message: &[u8]) -> Result<bool, SnapshotError> {
         if self.ended {
-            return Err(SnapshotError::Damaged("it goes on after its end"));
+            return Err(SnapshotError::Damaged("unexpected data after the end"));
         }
         match decode_part(message)? {
-            Part::Header { .. } => return Err(SnapshotError::Damaged("it has two headers")),
+            Part::Header { .. } => return Err(SnapshotError::Damaged("duplicate header")),
             Part::Rows(piece) if piece.len() > PIECE_BYTES => {
-                return Err(SnapshotError::Damaged("a piece is too long"));
+                return Err(SnapshotError::Damaged("a part is too large"));
             }
             Part::Rows(piece) => {
                 self.hash = chained(&self.hash, message);
@@ -276,13 +275,13 @@ impl Receiving {
             }
             Part::End { rows, hash } => {
                 if !self.rest.is_empty() {
-                    return Err(SnapshotError::Damaged("it ends within a row"));
+                    return Err(SnapshotError::Damaged("truncated within a row"));
                 }
                 if rows != self.rows {
-                    return Err(SnapshotError::Damaged("it has another number of rows"));
+                    return Err(SnapshotError::Damaged("row count mismatch"));
                 }
                 if hash != self.hash {
-                    return Err(SnapshotError::Damaged("it has another hash"));
+                    return Err(SnapshotError::Damaged("hash mismatch"));
                 }
                 self.ended = true;
             }
@@ -299,7 +298,7 @@ impl Receiving {
             }
             let place = (row.table, row.key.to_vec());
             if self.last.as_ref().is_some_and(|last| *last >= place) {
-                return Err(SnapshotError::Damaged("its rows are not in order"));
+                return Err(SnapshotError::Damaged("rows are out of order"));
             }
             self.last = Some(place);
             taken += length;
@@ -314,7 +313,7 @@ impl Receiving {
     /// Makes a state of which everything was there durable.
     pub(crate) fn finish(self) -> Result<Received, SnapshotError> {
         if !self.ended {
-            return Err(SnapshotError::Damaged("it is cut off"));
+            return Err(SnapshotError::Damaged("truncated"));
         }
         self.staging.flush()?;
         let Self { header, staging, turn, .. } = self;

@@ -262,7 +262,7 @@ impl Truncation {
         let made = self.raft.wait(Some(SNAPSHOT_TIMEOUT));
         let made = made.metrics(|metrics| metrics.snapshot >= Some(applied), "a snapshot");
         if let Err(error) = made.await {
-            tracing::warn!(%error, "the Raft log could not be cut yet");
+            tracing::warn!(%error, "cannot truncate the Raft log yet");
             return;
         }
         // On a leader that is just sending these entries it is done a little later.

@@ -68,7 +68,7 @@ impl Proposal {
         match self.0.split_first() {
             Some((&VERSION, rest)) => decode(what, rest),
             Some((version, _)) => {
-                Err(Malformed { what, reason: format!("version {version} is not known here") })
+                Err(Malformed { what, reason: format!("unsupported version {version}") })
             }
             None => Err(Malformed { what, reason: "it is empty".to_owned() }),
         }

@@ -81,7 +81,7 @@ impl Duties {
         let (version, history_since, purgeable, next_purge) = match found.await {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
-                tracing::error!(%error, "the metadata store could not be read");
+                tracing::error!(%error, "cannot read the metadata store");
                 return false;
             }
             Err(_) => return false,

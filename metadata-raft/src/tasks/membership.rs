@@ -82,7 +82,7 @@ impl Following {
             if group.follow(latest, &in_raft) {
                 self.context.channels.follow(group);
                 let descriptor = group.descriptor();
-                tracing::info!(number = descriptor.number, "another descriptor is in force");
+                tracing::info!(number = descriptor.number, "descriptor updated");
             }
             let descriptor = group.descriptor();
             if descriptor.member_key(group.me).is_none() {
@@ -119,7 +119,7 @@ impl Following {
                 Ok(latest) if latest.number > known.number => return Some(latest),
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(member = %member.id, %error, "a member told of a bad descriptor");
+                    tracing::warn!(member = %member.id, %error, "a member sent an invalid descriptor");
                 }
             }
         }
@@ -132,7 +132,7 @@ impl Following {
         match latest {
             Ok(Ok(latest)) => latest,
             Ok(Err(error)) => {
-                tracing::error!(%error, "the descriptor in the store cannot be read");
+                tracing::error!(%error, "cannot read the stored descriptor");
                 None
             }
             Err(_) => None,

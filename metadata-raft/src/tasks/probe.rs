@@ -81,9 +81,7 @@ impl Greeter {
         let leadership = &self.context.leadership;
         // Twice as long as it takes to find out that there is no leader.
         if leadership.is_mine() && leadership.silence.heed(answers, leadership.patience * 2) {
-            tracing::warn!(
-                "the other members cannot reach this one: it lets them elect another leader"
-            );
+            tracing::warn!("the other members cannot reach this leader; stepping down");
         }
     }
 
@@ -98,7 +96,7 @@ impl Greeter {
         let volumes: Vec<Volume> = others.chain([own]).collect();
         if self.context.room.note(&volumes) {
             let is_low = self.context.room.is_low();
-            tracing::warn!(is_low, "the room on the volumes of the metadata members has changed");
+            tracing::warn!(is_low, "free space status of the metadata volumes changed");
         }
     }
 
@@ -147,7 +145,7 @@ impl Greeter {
                 return None;
             }
             Err(_) => {
-                self.context.channels.note_missed(member, "it does not answer in time");
+                self.context.channels.note_missed(member, "timed out");
                 return None;
             }
         };
@@ -241,8 +239,7 @@ impl Greeter {
         match self.context.histories.is_same(member) {
             Some(true) => Ok(()),
             Some(false) => {
-                let text =
-                    "the two metadata members have different logs: one volume is from another time";
+                let text = "the logs of the two metadata members have diverged: one volume was restored from an old copy";
                 Err(status(Code::Unavailable, "OTHER_LOG", text, &[]))
             }
             None => {
@@ -259,7 +256,7 @@ impl Greeter {
         if is_same {
             tracing::debug!(%member, "a member has the same log");
         } else {
-            tracing::error!(%member, "a member has another log than this one: one volume is from another time");
+            tracing::error!(%member, "a member's log has diverged from this one: one volume was restored from an old copy");
         }
     }
 

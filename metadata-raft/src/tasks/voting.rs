@@ -55,8 +55,8 @@ impl Candidacy {
                 if !self.look().await && said.elapsed() > SAY_EVERY {
                     said = Instant::now();
                     tracing::warn!(
-                        "this member's store is new, so it does not vote yet: it waits for a leader, or, where the \
-                         cluster is being founded, until all members of the descriptor are there"
+                        "this member has a new store and does not vote yet; waiting for a leader or, during \
+                         bootstrap, for all members"
                     );
                 }
                 sleep(LOOK_EVERY).await;
@@ -85,7 +85,7 @@ impl Candidacy {
     async fn begin(&self, why: &'static str) -> bool {
         match self.context.voting.begin().await {
             Ok(()) => tracing::info!(why, "this member votes from now on"),
-            Err(error) => tracing::error!(%error, "it cannot be noted that this member votes"),
+            Err(error) => tracing::error!(%error, "cannot record that this member votes"),
         }
         self.context.voting.is_voter()
     }
@@ -146,7 +146,7 @@ impl Candidacy {
         if is_voter || self.is_all_new().await && self.begin("all members are new").await {
             return Ok(());
         }
-        let text = "this metadata member's store is new, and may lack what was committed before: it does not vote yet";
+        let text = "this metadata member has a new store that may lack committed entries, and does not vote yet";
         Err(status(Code::Unavailable, "CATCHING_UP", text, &[]))
     }
 }

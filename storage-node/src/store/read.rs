@@ -128,7 +128,7 @@ impl<D: Disk> Store<D> {
         *quarantines += 1;
         drop(quarantines);
         let (chunk, segment, offset) = (key.chunk, existing.segment, existing.offset);
-        tracing::warn!(%chunk, segment, offset, "a stored chunk is damaged; it counts as missing");
+        tracing::warn!(%chunk, segment, offset, "a stored chunk is damaged; marking it as missing");
         // There are few of them, so each is made to outlast a power failure.
         Ok(self.shared.index.sync()?)
     }

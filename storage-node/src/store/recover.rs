@@ -36,7 +36,7 @@ pub(super) fn whole_segments<D: Disk>(
             Header::Ours => whole.push(number),
             Header::Damaged => damaged.push(number),
             Header::Foreign => {
-                let why = format!("segment {number}: its header is not the one this node wrote");
+                let why = format!("segment {number}: the header was not written by this node");
                 return Err(StoreError::Damaged(why.into()));
             }
         }
@@ -52,7 +52,7 @@ pub(super) fn whole_segments<D: Disk>(
         tracing::error!(
             segment = number,
             shards = lost,
-            "the header of a segment is damaged; it is set aside, and its chunks are fetched again"
+            "a segment header is damaged; moving the segment aside and fetching its chunks again"
         );
     }
     Ok(whole)
@@ -77,7 +77,7 @@ pub(super) fn recover<S: Segment>(
                 indexed,
                 length,
                 shards = lost,
-                "a segment has lost its end"
+                "a segment is truncated"
             );
             SEGMENT_HEADER_BYTES
         }
@@ -102,7 +102,7 @@ pub(super) fn recover<S: Segment>(
                 }
                 break;
             };
-            tracing::warn!(segment = number, offset = at, next, "damaged records are passed over");
+            tracing::warn!(segment = number, offset = at, next, "skipping damaged records");
             at = next;
             continue;
         };
@@ -118,7 +118,7 @@ pub(super) fn recover<S: Segment>(
             Payload::Good(payload) => payload,
             Payload::Torn => {
                 // The tail of a flush that nobody was told of, or bytes that have rotted since.
-                tracing::warn!(segment = number, offset = at, "a torn record is skipped");
+                tracing::warn!(segment = number, offset = at, "skipping a torn record");
                 at += record.size();
                 continue;
             }
@@ -127,7 +127,7 @@ pub(super) fn recover<S: Segment>(
                     chunk = %record.key.chunk,
                     segment = number,
                     offset = at,
-                    "a stored chunk cannot be read; it counts as missing"
+                    "cannot read a stored chunk; marking it as missing"
                 );
                 let location = location_of(&record, number, at);
                 let is_elsewhere =

@@ -208,7 +208,7 @@ impl<D: Disk> Writer<D> {
             }
         }
         if let Err(error) = self.shared.index.sync() {
-            tracing::warn!(%error, "the index could not be synced; the next start reads more");
+            tracing::warn!(%error, "cannot sync the index; the next startup will take longer");
         }
     }
 
@@ -223,7 +223,7 @@ impl<D: Disk> Writer<D> {
             }
             Err(why) => {
                 let why: Arc<str> = why.into();
-                tracing::error!(%why, "the disk failed; no writes are taken any more");
+                tracing::error!(%why, "the disk failed; rejecting all writes until restart");
                 let mut poison = self.shared.poison.lock().unwrap_or_else(PoisonError::into_inner);
                 *poison = Some(Arc::clone(&why));
                 drop(poison);
@@ -318,7 +318,7 @@ impl<D: Disk> Writer<D> {
         if self.is_lent
             && let Err(error) = self.keep_back()
         {
-            tracing::warn!(%error, "the disk does not say how much room it has");
+            tracing::warn!(%error, "cannot determine free disk space");
         }
         let mut pending = Pending::default();
         let mut taken: Vec<Taken> = Vec::with_capacity(jobs.len());
@@ -374,7 +374,7 @@ impl<D: Disk> Writer<D> {
                 chunk = %key.chunk,
                 segment = location.segment,
                 offset = location.offset,
-                "a chunk was written anew and cannot be read back; it stays where it was"
+                "cannot read back a rewritten chunk; keeping the original"
             );
             damaged.push((*key, error));
         }

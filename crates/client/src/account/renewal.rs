@@ -92,7 +92,7 @@ impl Engine {
         let new = parse_password(new)?;
         let Account { user, opened, clock, .. } = self.account(name, old).await?;
         if opened.keyring.former.len() >= FORMER_MAX {
-            let what = format!("{name} has had new keys {FORMER_MAX} times, which is the most");
+            let what = format!("{name} has reached the limit of {FORMER_MAX} key rotations");
             return Err(ClientError::Invalid { what });
         }
         let (login_record, export_key, _) = self.new_login(name, new).await?;

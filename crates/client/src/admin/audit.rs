@@ -118,7 +118,7 @@ impl<'a> AuditEvents<'a> {
             }
             // A call to it would be waited for in vain.
             if !member.reachable {
-                silent.insert(member.id.clone(), "it is not reached".to_owned());
+                silent.insert(member.id.clone(), "unreachable".to_owned());
             }
             members.push(Pages {
                 member: member.id,

@@ -336,7 +336,7 @@ async fn get(
         Err(status) => return Err(ClientError::of_status(&status)),
     };
     if answer.fetched.len() != asked.len() {
-        return Err(ClientError::tampered("more or fewer chunks than were asked for"));
+        return Err(ClientError::tampered("the number of chunks does not match the request"));
     }
     let fetched = |fetched: pb::Fetched| match fetched.data {
         data if data.is_empty() => Fetched::NotHere,
@@ -386,7 +386,9 @@ async fn verify_receipts(
     sent: bool,
 ) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
     if stored.len() != asked.len() {
-        return Err(ClientError::tampered("more or fewer receipts than chunks"));
+        return Err(ClientError::tampered(
+            "the number of receipts does not match the number of chunks",
+        ));
     }
     let answer: Arc<Vec<_>> = Arc::new(asked.into_iter().zip(stored).collect());
     let known = connection.descriptor.get().number;
@@ -434,7 +436,7 @@ pub(crate) fn durable_until(
         let receipt = Receipt::verify(bytes, cluster, |node| descriptor.node_key(node))
             .map_err(|error| ClientError::tampered(format!("a receipt: {error}")))?;
         if receipt.held.shard != ShardKey::replica(chunk) || receipt.held.length != length {
-            return Err(ClientError::tampered("a receipt for another chunk"));
+            return Err(ClientError::tampered("a receipt is for the wrong chunk"));
         }
         nodes.insert(receipt.flush.node);
         let until = receipt.held.keep_until;

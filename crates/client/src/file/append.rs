@@ -82,7 +82,7 @@ impl Session {
         options: &WriteOptions,
     ) -> Result<Report, ClientError> {
         let file = File::open(local).map_err(|error| ClientError::local("read", local, error))?;
-        let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
         if !found.is_file() {
             return self.write_from(Box::new(file), local, path, offset, options).await;
         }

@@ -68,7 +68,9 @@ impl<'a> Edit<'a> {
             Self::Append { bytes } => (old_length, bytes, None),
             Self::Resize { length } => (0, &[] as &[u8], Some(length)),
         };
-        let too_long = || ClientError::Invalid { what: "the file would be too long".to_owned() };
+        let too_long = || ClientError::Invalid {
+            what: "the file would exceed the maximum file size".to_owned(),
+        };
         let count = u64::try_from(bytes.len()).map_err(|_| too_long())?;
         let end = offset.checked_add(count).ok_or_else(too_long)?;
         let length = length.unwrap_or(if count == 0 { old_length } else { end.max(old_length) });
@@ -494,7 +496,9 @@ impl Session {
         loop {
             let op = match self.place_to_change(path, attrs_and_head()).await? {
                 Place::Top | Place::Way(_) => {
-                    return Err(ClientError::Denied { what: "`/` belongs to nobody".to_owned() });
+                    return Err(ClientError::Denied {
+                        what: "cannot write to `/`; use a path inside a home directory".to_owned(),
+                    });
                 }
                 Place::Home(root) => {
                     let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
@@ -504,8 +508,8 @@ impl Session {
                 Place::Name(located) => {
                     let found = located.live(path)?;
                     let (key, attrs) = (found.secret.keys()?, found.attrs.as_ref());
-                    let attrs = attrs
-                        .ok_or_else(|| ClientError::tampered("an inode without attributes"))?;
+                    let attrs =
+                        attrs.ok_or_else(|| ClientError::tampered("an inode has no attributes"))?;
                     self.attrs_op(&found.vault, found.inode(), key, attrs, &change)?
                 }
             };
@@ -587,7 +591,7 @@ impl Session {
 /// Why a change of so much is not one write.
 pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {
     let what = format!(
-        "one write changes at most {CHANGES_MAX} slots of {} bytes; put the file instead",
+        "a single write can change at most {CHANGES_MAX} slots of {} bytes; upload the whole file instead",
         class.bytes()
     );
     ClientError::Invalid { what }

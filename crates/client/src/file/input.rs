@@ -81,7 +81,7 @@ impl Source {
 
     /// A file that is open. Some say that they are empty and are not, in /proc and on some mounts: these are read like a stream.
     pub(crate) fn file(mut file: File, path: &Path) -> Result<Self, ClientError> {
-        let found = file.metadata().map_err(|error| ClientError::local("look at", path, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("stat", path, error))?;
         let length = found.len();
         if length == 0 {
             let mut first = Vec::new();

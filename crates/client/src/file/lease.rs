@@ -95,7 +95,7 @@ impl Session {
             return Ok(false);
         }
         if answers.contains(&Renewed::Unknown) {
-            let what = "too few storage nodes say whether they have the chunks".to_owned();
+            let what = "too few storage nodes confirmed that they hold the chunks".to_owned();
             return Err(ClientError::NotDurable { what });
         }
         let kept = answers.into_iter().filter_map(|renewed| match renewed {

@@ -127,7 +127,7 @@ impl Content {
         let head = found.head.as_ref();
         let head = head.ok_or_else(|| match found.kind() {
             Kind::Directory => ClientError::IsADirectory { what: path.to_owned() },
-            _ => ClientError::tampered("a file without a version"),
+            _ => ClientError::tampered("a file has no version"),
         })?;
         let mut content = Self::open(session, found, head, path)?;
         if !found.ticket.is_empty() {
@@ -317,7 +317,7 @@ impl Session {
         let of = Arc::clone(&content);
         let open = move |sealed: SealedChunk<Bytes>| {
             if u32::try_from(sealed.bytes().len()) != Ok(chunk.length) {
-                return Err(ClientError::tampered("a chunk of another length"));
+                return Err(ClientError::tampered("a chunk has the wrong length"));
             }
             let context = ChunkContext { cluster, inode: of.inode, write: chunk.write, slot };
             let mut plaintext = open_chunk(of.key.of(chunk.generation)?, &context, &sealed)?;
@@ -412,7 +412,7 @@ impl Session {
                     (ClientError::DataMissing { what }, FETCH_ATTEMPTS)
                 }
                 Fetched::Refused => {
-                    let detail = "the storage nodes refuse the read ticket".to_owned();
+                    let detail = "the storage nodes rejected the read ticket".to_owned();
                     (ClientError::Unavailable { detail }, REFUSED_ATTEMPTS)
                 }
             };
@@ -458,7 +458,7 @@ fn fit(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), Cl
         plaintext.len() == belongs
     };
     if !fits {
-        return Err(ClientError::tampered("a chunk of another length than its slot"));
+        return Err(ClientError::tampered("a chunk's length does not match its slot"));
     }
     plaintext.truncate(belongs);
     Ok(())

@@ -234,8 +234,8 @@ impl Session {
         let (found, what) = (&item.found, to.to_string());
         if found.kind() == Kind::Directory {
             let what = format!(
-                "{what} was moved and has its content with it; copy it from where it is now, or set the directory \
-                 above back with --at"
+                "{what} was moved together with its contents; copy it from its new location, or restore the \
+                 parent directory with --at"
             );
             return Err(ClientError::Invalid { what });
         }

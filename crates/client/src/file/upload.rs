@@ -123,7 +123,7 @@ impl Session {
         progress: &dyn Progress,
     ) -> Result<Report, ClientError> {
         let file = File::open(local).map_err(|error| ClientError::local("open", local, error))?;
-        let found = file.metadata().map_err(|error| ClientError::local("look at", local, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("stat", local, error))?;
         if !found.is_file() {
             let mut options = options.clone();
             options.mode = options.mode.or(Some(FILE_MODE));
@@ -388,7 +388,7 @@ impl Session {
             let (version, etag) = (found.version(), Some(found.etag()));
             Ok(Some(Committed { version, length: info.length, etag }))
         } else {
-            Err(ClientError::Conflict { what: "this write was committed already".to_owned() })
+            Err(ClientError::Conflict { what: "this write was already committed".to_owned() })
         }
     }
 

@@ -29,18 +29,19 @@ impl Session {
             Moment::Time(_) => found.then,
             Moment::Revision(u64::MAX) => now,
             Moment::Revision(revision) if revision > now => {
-                let what = format!("revision {revision} is still to come: the cluster is at {now}");
+                let what =
+                    format!("revision {revision} does not exist yet: the latest revision is {now}");
                 return Err(ClientError::Invalid { what });
             }
             Moment::Revision(revision) => revision,
         };
         if found.first == 0 {
-            let what = "reading the past, before all members of the cluster are of this release and ready for it,";
+            let what = "reading history before all metadata members have finished upgrading";
             return Err(ClientError::Unsupported { what: what.to_owned() });
         }
         if at < found.first {
-            let what =
-                "nothing is kept of that time: the history of this cluster begins later".to_owned();
+            let what = "no history is available for that time: the cluster's history starts later"
+                .to_owned();
             return Err(ClientError::Invalid { what });
         }
         Ok(self.at_revision(at))

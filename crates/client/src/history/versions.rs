@@ -352,7 +352,7 @@ impl Session {
                 return Ok((period, Some(number)));
             }
         }
-        Err(ClientError::not_found(format!("what {path} held at revision {revision}")))
+        Err(ClientError::not_found(format!("the content of {path} at revision {revision}")))
     }
 
     /// The version that a file had when it left a path, by its own number; none for a directory.

@@ -139,7 +139,7 @@ impl ChunkCache {
         match SealedChunk::check(*id, sealed) {
             Ok(sealed) => Some(sealed.into_bytes()),
             Err(_) => {
-                tracing::warn!(chunk = %id, "a chunk on this machine's disk is damaged");
+                tracing::warn!(chunk = %id, "corrupt chunk in the local cache");
                 let _ = fs::remove_file(path);
                 None
             }

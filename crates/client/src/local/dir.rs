@@ -80,7 +80,7 @@ impl LocalDir {
         let mode = if gets_mode { PRIVATE_DIRECTORY } else { USUAL_DIRECTORY };
         match DirBuilder::new().mode(mode).create(path) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
-                Err(ClientError::local("make directory", path, error))
+                Err(ClientError::local("create directory", path, error))
             }
             _ => Self::open(path),
         }
@@ -93,7 +93,7 @@ impl LocalDir {
             Ok(()) => true,
             Err(Errno::EXIST) => false,
             Err(error) => {
-                return Err(ClientError::local("make directory", &self.path.join(name), error));
+                return Err(ClientError::local("create directory", &self.path.join(name), error));
             }
         };
         Ok((self.enter(name)?, fresh))
@@ -145,7 +145,7 @@ impl LocalDir {
 
     /// What has this name; none where nothing has.
     pub(crate) fn look(&self, name: &OsStr) -> Result<Option<Stat>, ClientError> {
-        let local = |error| ClientError::local("look at", &self.path.join(name), error);
+        let local = |error| ClientError::local("stat", &self.path.join(name), error);
         let found = match statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(found) => found,
             Err(Errno::NOENT) => return Ok(None),
@@ -175,7 +175,7 @@ impl LocalDir {
     /// Mode and time of the directory itself.
     pub(crate) fn attributes(&self) -> Result<(u32, i64), ClientError> {
         let found =
-            fstat(&self.fd).map_err(|error| ClientError::local("look at", &self.path, error))?;
+            fstat(&self.fd).map_err(|error| ClientError::local("stat", &self.path, error))?;
         Ok((Mode::from_raw_mode(found.st_mode).bits(), nanoseconds(&found)))
     }
 
@@ -269,7 +269,11 @@ impl LocalDir {
         fchmod(&file, Mode::from_raw_mode(mode & MODE_MASK))
             .and_then(|()| futimens(&file, &timestamps(mtime_ns)))
             .map_err(|error| {
-                ClientError::local("set mode and time of", &self.path.join(name), error)
+                ClientError::local(
+                    "set the mode and modification time of",
+                    &self.path.join(name),
+                    error,
+                )
             })
     }
 
@@ -278,7 +282,7 @@ impl LocalDir {
         match statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
             Ok(_) => Ok(true),
             Err(Errno::NOENT) => Ok(false),
-            Err(error) => Err(ClientError::local("look at", &self.path.join(name), error)),
+            Err(error) => Err(ClientError::local("stat", &self.path.join(name), error)),
         }
     }
 
@@ -301,11 +305,11 @@ impl LocalDir {
         let spare = spare_name();
         let failed = |doing| move |error: Errno| (doing, error);
         let made = symlinkat(target, &self.fd, &spare)
-            .map_err(failed("make link"))
+            .map_err(failed("create symlink"))
             .and_then(|()| {
                 let times = timestamps(mtime_ns);
                 utimensat(&self.fd, &spare, &times, AtFlags::SYMLINK_NOFOLLOW)
-                    .map_err(failed("set the time of"))
+                    .map_err(failed("set the modification time of"))
             })
             .and_then(|()| take_name(&self.fd, &spare, name, overwrite).map_err(failed("name")));
         made.map_err(|(doing, error)| {
@@ -334,7 +338,9 @@ impl LocalDir {
         }
         fchmod(&self.fd, Mode::from_raw_mode(mode & MODE_MASK))
             .and_then(|()| futimens(&self.fd, &timestamps(mtime_ns)))
-            .map_err(|error| ClientError::local("set mode and time of", &self.path, error))
+            .map_err(|error| {
+                ClientError::local("set the mode and modification time of", &self.path, error)
+            })
     }
 
     fn refused(&self, doing: &'static str, path: &Path, error: Errno) -> ClientError {
@@ -362,7 +368,7 @@ impl Unfinished {
         let flags =
             OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let fd = openat(&dir.fd, &spare, flags, Mode::from_raw_mode(PRIVATE_FILE))
-            .map_err(|error| ClientError::local("make a file in", &dir.path, error))?;
+            .map_err(|error| ClientError::local("create a file in", &dir.path, error))?;
         let finished = AtomicBool::new(false);
         Ok(Self { dir, file: File::from(fd), spare, is_begun: false, finished })
     }
@@ -431,7 +437,9 @@ impl Unfinished {
         self.file.set_len(length).map_err(|error| ClientError::local("size", &path, error))?;
         fchmod(self.file.as_fd(), Mode::from_raw_mode(mode & MODE_MASK))
             .and_then(|()| futimens(self.file.as_fd(), &timestamps(mtime_ns)))
-            .map_err(|error| ClientError::local("set mode and time of", &path, error))?;
+            .map_err(|error| {
+                ClientError::local("set the mode and modification time of", &path, error)
+            })?;
         take_name(&self.dir.fd, &self.spare, name.as_os_str(), overwrite)
             .map_err(|error| self.dir.refused("name", &path, error))?;
         self.finished.store(true, Ordering::Relaxed);

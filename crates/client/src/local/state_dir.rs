@@ -22,7 +22,7 @@ impl StateDir {
         let base = absolute("XDG_STATE_HOME")
             .or_else(|| absolute("HOME").map(|home| home.join(".local/state")))
             .ok_or_else(|| ClientError::Invalid {
-                what: "neither XDG_STATE_HOME nor HOME says where to keep state".to_owned(),
+                what: "cannot locate the state directory; set XDG_STATE_HOME or HOME".to_owned(),
             })?;
         Ok(Self(Some(base.join("coffer"))))
     }

@@ -69,10 +69,7 @@ impl LocalTrash {
         match dir.move_to(name, &near)? {
             true => Ok(()),
             false => Err(ClientError::Unsupported {
-                what: format!(
-                    "removing {}, where a file system is mounted",
-                    dir.path().join(name).display()
-                ),
+                what: format!("removing the mount point {}", dir.path().join(name).display()),
             }),
         }
     }

@@ -163,7 +163,7 @@ impl Seen {
     ) -> Result<(), ClientError> {
         if answered < at_least {
             return Err(ClientError::RolledBack {
-                what: format!("revision {answered} instead of at least {at_least}"),
+                what: format!("got revision {answered}, expected at least {at_least}"),
             });
         }
         match position {
@@ -188,7 +188,7 @@ impl Seen {
         {
             return Err(ClientError::RolledBack {
                 what: format!(
-                    "version {version} of a file whose version {} was seen",
+                    "got version {version} of a file already seen at version {}",
                     head.version
                 ),
             });
@@ -207,7 +207,7 @@ impl Seen {
         let check = |domain, value| {
             self.check_head(mark_of(domain, vault), value, revision).map_err(|_| {
                 ClientError::RolledBack {
-                    what: format!("an access list of epoch {epoch} that is known to be replaced"),
+                    what: format!("got a superseded access list (epoch {epoch})"),
                 }
             })
         };
@@ -291,7 +291,7 @@ fn read_position(seen: &Path) -> Result<Option<Position>, ClientError> {
     let Some(bytes) = read_if_there(&path)? else { return Ok(None) };
     match decode("position", &bytes) {
         Ok((FORMAT, position)) => Ok(Some(position)),
-        Ok(_) => Err(damaged(&path, "written by another version")),
+        Ok(_) => Err(damaged(&path, "written by a different version of Coffer")),
         Err(error) => Err(damaged(&path, error)),
     }
 }
@@ -299,7 +299,7 @@ fn read_position(seen: &Path) -> Result<Option<Position>, ClientError> {
 fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, ClientError> {
     let stored: Stored = decode("marks", bytes).map_err(|error| damaged(path, error))?;
     if stored.format != FORMAT {
-        return Err(damaged(path, "written by another version"));
+        return Err(damaged(path, "written by a different version of Coffer"));
     }
     Ok(stored)
 }
@@ -307,7 +307,11 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, ClientError> {
 /// Marks that cannot be read protect against nothing; whoever removes them should know.
 fn damaged(path: &Path, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ClientError {
     let error = std::io::Error::new(std::io::ErrorKind::InvalidData, why);
-    ClientError::local("understand (remove it to go on without its protection)", path, error)
+    ClientError::local(
+        "parse (delete the file to continue without its rollback protection)",
+        path,
+        error,
+    )
 }
 
 fn open_lock(path: &Path) -> Result<File, ClientError> {

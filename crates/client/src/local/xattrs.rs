@@ -19,7 +19,7 @@ pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
     let mut found = Xattrs::default();
     let left_out = |name: &[u8], error: &dyn Display| {
         let (path, name) = (path.display(), String::from_utf8_lossy(name));
-        tracing::warn!(%error, %path, %name, "extended attributes are left out");
+        tracing::warn!(%error, %path, %name, "skipping extended attributes");
     };
     // Most files have none, and say so without a buffer.
     match flistxattr_query(file) {
@@ -59,7 +59,7 @@ pub(crate) fn write(file: &File, path: &Path, xattrs: &Xattrs) {
     for (name, value) in xattrs.iter().filter(|(name, _)| name.starts_with(OF_USERS)) {
         if let Err(error) = fsetxattr(file, name, value, XattrFlags::empty()) {
             let (path, name) = (path.display(), String::from_utf8_lossy(name));
-            tracing::warn!(%error, %path, %name, "an extended attribute cannot be set here");
+            tracing::warn!(%error, %path, %name, "cannot set an extended attribute");
         }
     }
 }

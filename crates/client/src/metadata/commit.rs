@@ -404,7 +404,9 @@ pub(crate) async fn submit(
             Ok(response) => {
                 let outcomes: Outcomes = decode("outcomes", &response.outcomes)?;
                 if outcomes.len() != ops.len() {
-                    return Err(ClientError::tampered("more or fewer outcomes than ops"));
+                    return Err(ClientError::tampered(
+                        "the number of results does not match the number of operations",
+                    ));
                 }
                 let settled = ops.iter().zip(outcomes);
                 let settled = settled.map(|(op, outcome)| settle(&by.cluster, op, outcome));

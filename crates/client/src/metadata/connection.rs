@@ -59,7 +59,7 @@ impl Connection {
             position.revision == revision && position.verify(&self.cluster, &key).is_ok()
         });
         if !signed {
-            return Err(ClientError::tampered("no member has signed the revision"));
+            return Err(ClientError::tampered("the revision is not signed by any metadata member"));
         }
         self.seen.check_revision(revision, at_least, Some(position))
     }

@@ -124,11 +124,11 @@ fn unknown_key(generation: u32, latest: u32) -> ClientError {
         // It was renewed after its keys were asked for.
         return ClientError::Conflict { what: "a key".to_owned() };
     }
-    ClientError::tampered(format!("the key of generation {generation} is withheld"))
+    ClientError::tampered(format!("the key of generation {generation} is missing"))
 }
 
 fn another_kind() -> ClientError {
-    ClientError::tampered("a key of another kind than its entry")
+    ClientError::tampered("a key's type does not match its entry")
 }
 
 fn directory_key(key: (u32, ChildSecret)) -> Result<(u32, DirectorySecret), ClientError> {
@@ -438,7 +438,7 @@ pub(crate) fn open_version_info(
         None => info.length.div_ceil(leaf.class.bytes()),
     };
     if slots != leaf.slots {
-        return Err(ClientError::tampered("a version's length does not fit its slots"));
+        return Err(ClientError::tampered("a version's length does not match its slots"));
     }
     Ok(info)
 }

@@ -50,7 +50,7 @@ impl People {
                     ClientError::local("read", path, std::io::Error::other(error.to_string()))
                 })?;
             if format != FORMAT {
-                let what = format!("{} has been written by a later version", path.display());
+                let what = format!("{} was written by a newer version of Coffer", path.display());
                 return Err(ClientError::Newer { what });
             }
             for (name, principal, identity) in people {
@@ -154,7 +154,7 @@ impl Metadata {
         ids: &[PrincipalId],
     ) -> Result<Vec<Principal>, ClientError> {
         let found: Option<Vec<_>> = self.connection().principals(ids).await?.into_iter().collect();
-        found.ok_or_else(|| ClientError::tampered("the record of a user is withheld"))
+        found.ok_or_else(|| ClientError::tampered("a user record is missing"))
     }
 
     /// The user or group with an id.

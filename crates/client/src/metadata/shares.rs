@@ -188,8 +188,7 @@ impl Metadata {
             self.attrs_of(inode, vault),
             self.head_of(inode, vault, version, want.to_slot)
         )?;
-        let (head, pages) =
-            head.ok_or_else(|| ClientError::tampered("a file without a version"))?;
+        let (head, pages) = head.ok_or_else(|| ClientError::tampered("a file has no version"))?;
         if head.leaf.generation.max(attrs.leaf.generation) > root.secret.keys()?.latest().0 {
             return Err(ClientError::Conflict { what: "a key".to_owned() });
         }

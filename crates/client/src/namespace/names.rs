@@ -450,7 +450,7 @@ impl Guards {
 /// What is shared by itself keeps its name: only who has access to the directory can change that.
 pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
     if parent.is_out_of_reach() {
-        let what = format!("only people with access to the directory can move or remove {path}");
+        let what = format!("moving or removing {path} requires access to its parent directory");
         return Err(ClientError::Denied { what });
     }
     Ok(())

@@ -123,10 +123,12 @@ impl Session {
     /// Finds a directory that must exist.
     pub(crate) async fn directory(&self, path: &RemotePath) -> Result<Arc<Directory>, ClientError> {
         match self.place(path, nothing()).await? {
-            Place::Top => Err(ClientError::Denied { what: "`/` belongs to nobody".to_owned() }),
+            Place::Top => Err(ClientError::Denied {
+                what: "cannot write to `/`; use a path inside a home directory".to_owned(),
+            }),
             Place::Home(root) => Ok(root),
             Place::Way(_) => {
-                let what = format!("only some of what is in {path} is shared with you");
+                let what = format!("only part of {path} is shared with you");
                 Err(ClientError::Denied { what })
             }
             Place::Name(located) => {

@@ -32,8 +32,9 @@ impl Session {
         // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
         // gateway that does not forward the session causes that.
         if answer.used_inodes == 0 {
-            let what =
-                format!("the quota of {name} (you can see your own and those of your groups)");
+            let what = format!(
+                "the quota of {name} (you can view only your own quota and those of your groups)"
+            );
             return Err(if is_own {
                 ClientError::OtherRelease
             } else {
@@ -41,7 +42,7 @@ impl Session {
             });
         }
         if is_own && home != self.metadata.own_home().inode {
-            return Err(ClientError::tampered("the usage of another home"));
+            return Err(ClientError::tampered("the usage is for the wrong home directory"));
         }
         Ok(HomeUsage {
             home,
@@ -88,5 +89,5 @@ async fn find(
 
 fn home_in(answer: &pb::FindHomeResponse) -> Result<InodeId, ClientError> {
     InodeId::try_from(answer.home.as_ref())
-        .map_err(|_| ClientError::tampered("a home's id that is none"))
+        .map_err(|_| ClientError::tampered("invalid home directory ID"))
 }

@@ -106,7 +106,7 @@ impl Session {
         let is_wanted =
             move |file: (InodeId, u64)| current.contains(&file) || unfinished.contains(&file.0);
         if let Err(error) = blocking(move || Ok(cache.retain(is_wanted))).await? {
-            tracing::warn!(%error, "outdated copies cannot be removed");
+            tracing::warn!(%error, "cannot remove outdated replicas");
         }
         Ok(round.lent)
     }

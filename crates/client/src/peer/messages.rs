@@ -170,7 +170,7 @@ impl Session {
                 Err(error) if error.is_temporary() || error.is_verification_failure() => {
                     return Err(error);
                 }
-                Err(error) => tracing::warn!(%error, "it is not noted which messages were read"),
+                Err(error) => tracing::warn!(%error, "cannot mark messages as read"),
             }
             return Ok(inbox);
         }
@@ -342,7 +342,7 @@ async fn messages_in(
     while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
         names += page.len();
         if names > NAMES_MAX {
-            let what = format!("more than {NAMES_MAX} messages of one sender");
+            let what = format!("more than {NAMES_MAX} messages from one sender");
             return Err(ClientError::Unsupported { what });
         }
         for found in page.into_iter().filter(|found| found.kind() != Kind::Symlink) {

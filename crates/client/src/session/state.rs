@@ -168,7 +168,7 @@ impl SessionFile {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
         if name.is_empty() || name.len() > 64 || !name.chars().all(plain) {
             return Err(ClientError::Invalid {
-                what: "a session's name has 1 to 64 letters, digits, `_` or `-`".to_owned(),
+                what: "invalid session name: use 1 to 64 letters, digits, `_` or `-`".to_owned(),
             });
         }
         let runtime = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from);
@@ -232,7 +232,7 @@ impl SessionFile {
         file.read_exact(&mut bytes).map_err(local)?;
         SessionState::decode(&bytes).ok_or_else(|| ClientError::UnsafeSessionFile {
             path: self.path.clone(),
-            why: "its content is not a session of this version; log out and log in again"
+            why: "the file is corrupt or from a different version of Coffer; log out and log in again"
                 .to_owned(),
         })
     }
@@ -258,7 +258,7 @@ impl SessionFile {
         self.path.parent().filter(|dir| !dir.as_os_str().is_empty()).ok_or_else(|| {
             ClientError::UnsafeSessionFile {
                 path: self.path.clone(),
-                why: "it is not inside a directory".to_owned(),
+                why: "it has no parent directory".to_owned(),
             }
         })
     }
@@ -277,15 +277,15 @@ impl SessionFile {
             Err(error) => return Err(ClientError::local("open", &self.path, error)),
         };
         let found =
-            file.metadata().map_err(|error| ClientError::local("look at", &self.path, error))?;
+            file.metadata().map_err(|error| ClientError::local("stat", &self.path, error))?;
         if !found.is_file() {
             return Err(unsafe_file("it is not a regular file"));
         }
         if found.uid() != geteuid().as_raw() {
-            return Err(unsafe_file("it belongs to somebody else"));
+            return Err(unsafe_file("it is owned by another user"));
         }
         if found.permissions().mode() & 0o077 != 0 {
-            return Err(unsafe_file("others may read it; its mode must be 0600"));
+            return Err(unsafe_file("it is accessible to other users; set its mode to 0600"));
         }
         Ok(Some(file))
     }
@@ -299,22 +299,22 @@ fn nofollow() -> i32 {
 fn check_directory(dir: &Path) -> Result<(), ClientError> {
     let unsafe_dir =
         |why: &str| ClientError::UnsafeSessionFile { path: dir.to_owned(), why: why.to_owned() };
-    let local = |error| ClientError::local("look at", dir, error);
+    let local = |error| ClientError::local("stat", dir, error);
     let found = fs::symlink_metadata(dir).map_err(local)?;
     if !found.is_dir() {
         return Err(unsafe_dir("it is not a directory"));
     }
     if found.uid() != geteuid().as_raw() {
-        return Err(unsafe_dir("it belongs to somebody else"));
+        return Err(unsafe_dir("it is owned by another user"));
     }
     if found.permissions().mode() & 0o077 != 0 {
-        return Err(unsafe_dir("others may enter it; its mode must be 0700"));
+        return Err(unsafe_dir("it is accessible to other users; set its mode to 0700"));
     }
     let file_system = rustix::fs::statfs(dir).map_err(|error| local(error.into()))?;
     if !matches!(file_system.f_type, TMPFS_MAGIC | RAMFS_MAGIC) {
         return Err(unsafe_dir(
-            "it is not on a memory file system, and keys must not reach a disk; \
-             set XDG_RUNTIME_DIR to a directory on a tmpfs",
+            "it is not on a memory file system, and keys must not be written to disk; set XDG_RUNTIME_DIR to \
+             a directory on a tmpfs",
         ));
     }
     Ok(())

@@ -174,8 +174,8 @@ impl Direct {
 
     /// What a call is told for which there is no other way.
     pub(super) fn out_of_reach() -> Status {
-        let message =
-            "the storage nodes are not within reach of this machine, or take no calls of clients";
+        let message = "the storage nodes are unreachable from this machine or do not accept client connections; use \
+             --route gateway";
         status(Code::Unavailable, "TOO_FEW_NODES", message, &[])
     }
 
@@ -228,7 +228,7 @@ impl Direct {
         }
         // Where nobody else can be asked, it counts that every node says it does not have it.
         if patience == Patience::Short && data.iter().any(Bytes::is_empty) {
-            let message = "the storage nodes within reach do not have the chunk";
+            let message = "no reachable storage node has the chunk";
             let missing = status(Code::Unavailable, "TOO_FEW_NODES", message, &[]);
             return Tried::Failed(missing);
         }
@@ -256,7 +256,7 @@ impl Direct {
         match self.outcome(self.in_time(renew).await) {
             // A gateway may reach those that did not answer.
             Tried::Done(answer) if patience == Patience::Short && !answer.unknown.is_empty() => {
-                let message = "too few storage nodes say whether they have the chunks";
+                let message = "too few storage nodes confirmed that they hold the chunks";
                 Tried::Failed(status(Code::Unavailable, "TOO_FEW_NODES", message, &[]))
             }
             renewed => renewed,
@@ -265,7 +265,7 @@ impl Direct {
 
     pub(super) fn doubt(&self) {
         if !self.doubts.swap(true, Ordering::Relaxed) {
-            tracing::warn!("a storage node gave bytes that are not the chunk; others are asked");
+            tracing::warn!("storage node returned a corrupt chunk; trying other nodes");
         }
     }
 
@@ -293,7 +293,7 @@ impl Direct {
             let mut state = self.state();
             (state.found, state.looked) = (None, Some(Instant::now()));
             state.misses = state.misses.saturating_add(1);
-            let slow = Status::deadline_exceeded("the storage nodes take too long");
+            let slow = Status::deadline_exceeded("the storage nodes timed out");
             Err(Failure::Refused(Box::new(slow)))
         })
     }
@@ -305,7 +305,7 @@ impl Direct {
             Err(Failure::Refused(refusal)) => Tried::Failed(*refusal),
             Err(Failure::Moved) => {
                 self.look_again();
-                let message = "the chunks are placed elsewhere now";
+                let message = "the storage layout has changed";
                 Tried::Failed(status(Code::Unavailable, "LAYOUT_CHANGED", message, &[]))
             }
         }
@@ -357,7 +357,7 @@ impl Direct {
         let direct = Arc::clone(self);
         tokio::spawn(async move {
             let looked = timeout(LOOK_TIMEOUT, direct.look(followed, former.as_deref())).await;
-            direct.learn(looked.unwrap_or_else(|_| Err("it takes too long".to_owned())), former);
+            direct.learn(looked.unwrap_or_else(|_| Err("timed out".to_owned())), former);
         });
     }
 

@@ -55,7 +55,7 @@ impl GatewayTransport {
         let tls = client_config_without_certificate(&authorities)
             .map_err(|error| refused(error.to_string()))?;
         if server.split(',').count() > SERVERS_MAX {
-            return Err(refused(format!("these are more than {SERVERS_MAX} servers")));
+            return Err(refused(format!("too many servers; the limit is {SERVERS_MAX}")));
         }
         let servers = Servers::new(server, server_name, Arc::new(tls));
         let servers = servers.map_err(|error| refused(error.to_string()))?;

@@ -135,8 +135,8 @@ impl Pinned {
             (Authority::Pinned, Some(known)) => known.authorities.clone(),
             (Authority::Pinned, None) => {
                 return Err(refused(
-                    "this server was never met; name the certificate authority of its cluster with --ca: a file \
-                     `ca.pem` that its administrator has"
+                    "unknown server; pass the cluster's CA certificate with --ca (ask your administrator for \
+                     `ca.pem`)"
                         .to_owned(),
                 ));
             }
@@ -246,7 +246,7 @@ fn parse(path: &std::path::Path, bytes: &[u8]) -> Result<Pinned, ClientError> {
         Ok((FORMAT, pinned)) => Ok(pinned),
         _ => Err(ClientError::WrongCluster {
             why: format!(
-                "{} does not say which cluster it was; remove it to meet the server anew",
+                "{} does not contain a valid cluster identity; delete it and connect again",
                 path.display()
             ),
         }),

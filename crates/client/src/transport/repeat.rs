@@ -87,7 +87,7 @@ impl Repeats {
             let answer = match tokio::time::timeout(timeout, contained(send())).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer in time"),
+                Err(_) => Status::deadline_exceeded("request timed out"),
             };
             if asks_another(&answer) && started.elapsed() < RETRY_FOR {
                 continue;

@@ -140,7 +140,8 @@ pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) ->
     let (minutes, direction) =
         (off.div_ceil(MINUTE_MS), if server > cluster { "ahead of" } else { "behind" });
     let text = format!(
-        "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's, and this machine's is right: its administrator has to set it"
+        "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's; this machine's \
+         clock is correct, so ask the administrator to fix the gateway's"
     );
     Some(status(Code::Unavailable, "GATEWAY_CLOCK", &text, &[]))
 }

@@ -59,18 +59,18 @@ pub(super) fn named(address: &str, failure: Status) -> Status {
 pub fn way_out(why: &ShownError) -> &'static str {
     match why {
         ShownError::Ended => {
-            "make new ones, as docs/status.md says; if others can connect, this machine's clock is wrong"
+            "renew the certificates (see docs/status.md); if other users can connect, check this machine's clock"
         }
-        ShownError::NotYetGood => "set the clock of this machine, or of that one, right",
+        ShownError::NotYetGood => "check the clocks of this machine and the server",
         ShownError::OtherName => {
-            "use a name or address that is in the certificate, or say with --server-name which one is"
+            "connect with a name or address listed in the certificate, or pass one with --server-name"
         }
         ShownError::OtherAuthority => {
-            "give the cluster's certificate authority with --ca; if you are logged in to another cluster, also \
+            "pass the cluster's CA certificate with --ca; if you are logged in to another cluster, also pass \
              --session NAME"
         }
         ShownError::Failed(_) | ShownError::TooSlow => {
-            "look into the gateway's log, and whether something else has this port"
+            "check the gateway's log, and that no other program is using this port"
         }
     }
 }

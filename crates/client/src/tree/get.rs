@@ -95,7 +95,9 @@ impl Session {
         progress: Arc<dyn Progress>,
     ) -> Result<TreeReport, ClientError> {
         if options.version.is_some() {
-            return Err(ClientError::Unsupported { what: "a version of a directory".to_owned() });
+            return Err(ClientError::Unsupported {
+                what: "downloading a version of a directory".to_owned(),
+            });
         }
         let path = local.to_owned();
         let make = move |gets_mode| {
@@ -168,10 +170,10 @@ impl Session {
     ) -> Result<(Arc<Directory>, Option<(u32, i64)>), ClientError> {
         match self.place(path, crate::metadata::inode::attrs_and_head()).await? {
             Place::Top => Err(ClientError::Invalid {
-                what: "`/` itself cannot be fetched; name a home".to_owned(),
+                what: "cannot download `/`; specify a home directory".to_owned(),
             }),
             Place::Way(_) => {
-                let what = format!("only some of what is in {path} is shared with you");
+                let what = format!("only part of {path} is shared with you");
                 Err(ClientError::Denied { what })
             }
             Place::Home(root) => Ok((root, None)),
@@ -241,7 +243,7 @@ impl Session {
                 let target = content.inline.as_ref().map(|target| target.to_vec());
                 let target = target.filter(|target| !target.is_empty() && !target.contains(&0));
                 let target =
-                    target.ok_or_else(|| ClientError::tampered("a symlink without a target"))?;
+                    target.ok_or_else(|| ClientError::tampered("a symlink has no target"))?;
                 let (dir, mtime_ns) = (Arc::clone(dir), content.mtime_ns);
                 blocking(move || {
                     dir.symlink(&name, OsStr::from_bytes(&target), mtime_ns, overwrite)

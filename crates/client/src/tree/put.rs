@@ -94,7 +94,7 @@ impl Session {
         progress: Arc<dyn Progress>,
     ) -> Result<TreeReport, ClientError> {
         let found =
-            fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
+            fs::metadata(local).map_err(|error| ClientError::local("stat", local, error))?;
         if !found.is_dir() {
             return Err(ClientError::NotADirectory { what: local.display().to_string() });
         }
@@ -566,7 +566,7 @@ pub(crate) fn read_names(
                 let text = String::from_utf8_lossy(name.as_bytes()).into_owned();
                 Err((shown(), ClientError::invalid_name(text, why)))
             }
-            (_, Err(error)) => Err((shown(), ClientError::local("look at", &path, error))),
+            (_, Err(error)) => Err((shown(), ClientError::local("stat", &path, error))),
         };
         read.push(one);
     }
@@ -581,7 +581,7 @@ fn namesake(path: &Path, name: &FileName, found: &fs::Metadata) -> Option<Client
     }
     let other = fs::symlink_metadata(path.with_file_name(name.as_str())).ok()?;
     let is_other = (other.dev(), other.ino()) != (found.dev(), found.ino());
-    let what = format!("{name}, the same name with its accents written in another way,");
+    let what = format!("{name} (the same name in a different Unicode normalisation)");
     is_other.then_some(ClientError::Exists { what })
 }
 
@@ -592,9 +592,9 @@ pub(crate) async fn open_source(path: PathBuf) -> Result<Source, ClientError> {
             | rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
         let file = File::options().read(true).custom_flags(flags).open(&path);
         let file = file.map_err(|error| ClientError::local("open", &path, error))?;
-        let found = file.metadata().map_err(|error| ClientError::local("look at", &path, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("stat", &path, error))?;
         if !found.is_file() {
-            let error = io::Error::other("it is no regular file any more");
+            let error = io::Error::other("no longer a regular file");
             return Err(ClientError::local("read", &path, error));
         }
         Source::file(file, &path)

@@ -150,7 +150,7 @@ fn in_the_way(target: &Stat) -> ClientError {
         Kind::Symlink => "a symbolic link",
         Kind::Fifo | Kind::Device => "a pipe, socket or device",
     };
-    ClientError::Exists { what: format!("{what} of this name") }
+    ClientError::Exists { what: format!("{what} with this name") }
 }
 
 /// Something that the user sees in a shared directory and cannot open.

@@ -29,6 +29,8 @@ const BEHIND: &str = "BEHIND";
 const TOO_MANY_ATTEMPTS: &str = "TOO_MANY_ATTEMPTS";
 /// The reason of a status that says a listing has to begin anew.
 const SNAPSHOT_GONE: &str = "SNAPSHOT_GONE";
+/// How this module begins the detail of [`ClientError::Unavailable`] for a full disk.
+const OUT_OF_SPACE: &str = "the cluster is out of space";
 
 /// Why an operation did not happen, or was stopped.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -46,25 +48,25 @@ pub enum ClientError {
         name: String,
     },
     /// The name is in use.
-    #[error("{what} exists already")]
+    #[error("{what} already exists")]
     Exists {
         /// What is in the way.
         what: String,
     },
     /// Somebody else changed it meanwhile.
-    #[error("{what} was changed by somebody else meanwhile; look at it and try again")]
+    #[error("{what} was modified concurrently; check its current state and try again")]
     Conflict {
         /// What was changed.
         what: String,
     },
     /// The user's role does not allow it.
-    #[error("not allowed: {what}")]
+    #[error("permission denied: {what}")]
     Denied {
         /// What was asked for.
         what: String,
     },
     /// A directory that has content.
-    #[error("{what} is not empty; remove it with everything in it, or empty it first")]
+    #[error("{what} is not empty; empty it first or remove it recursively")]
     NotEmpty {
         /// The directory.
         what: String,
@@ -76,7 +78,7 @@ pub enum ClientError {
         what: String,
     },
     /// A home, or all of them.
-    #[error("{what} is a home: it cannot be moved or removed, what is in it can")]
+    #[error("cannot move or remove home directory {what}; move or remove its contents instead")]
     IsAHome {
         /// Which.
         what: String,
@@ -94,7 +96,7 @@ pub enum ClientError {
         what: String,
     },
     /// A name or path that cannot be one.
-    #[error("{name:?} cannot be used as a name: {why}")]
+    #[error("invalid name {name:?}: {why}")]
     InvalidName {
         /// The name as it was given.
         name: String,
@@ -116,19 +118,19 @@ pub enum ClientError {
         rule: &'static str,
     },
     /// From one home to another.
-    #[error("{what} cannot be moved to another home; copy it and remove the original")]
+    #[error("cannot move {what} to another home directory; copy it and remove the original")]
     CrossHome {
         /// What was to be moved.
         what: String,
     },
     /// A directory below itself.
-    #[error("{what} cannot be moved or copied into itself")]
+    #[error("cannot move or copy {what} into itself")]
     IntoItself {
         /// What was to be moved.
         what: String,
     },
     /// Too deep a tree.
-    #[error("{what} would lie too deep in the tree")]
+    #[error("{what} would exceed the maximum directory depth")]
     TooDeep {
         /// What was to be made.
         what: String,
@@ -141,60 +143,57 @@ pub enum ClientError {
     },
     /// Registration is not open.
     #[error(
-        "this cluster takes registrations only with an invite, and each is good for one; ask its administrator"
+        "registration requires a valid, unused invite; ask the cluster's administrator for one"
     )]
     InviteRequired,
     /// Wrong user name or password.
     #[error("wrong user name or password")]
     WrongPassword,
     /// A recovery code that is not this user's, or not any more.
-    #[error(
-        "this recovery code does not open the keyring; a code is good until the next one is issued"
-    )]
+    #[error("wrong recovery code; only the most recently issued code is valid")]
     WrongRecoveryCode,
     /// A password that cannot be one.
-    #[error("the password cannot be used: {why}")]
+    #[error("invalid password: {why}")]
     InvalidPassword {
         /// What is wrong with it.
         why: String,
     },
     /// The session is over.
-    #[error("the session is over; log in again")]
+    #[error("session expired or revoked; log in again")]
     SessionExpired,
     /// This machine's clock is not that of the cluster.
-    #[error(
-        "this machine's clock is {differs} the cluster's: set it right; no server takes a session's proofs before"
-    )]
+    #[error("this machine's clock is {differs} the cluster's; correct the clock and try again")]
     Clock {
         /// How it differs.
         differs: String,
     },
     /// Nobody knows the session a bearer token is of.
-    #[error("there is no such session; log in again")]
+    #[error("unknown session; log in again")]
     NoSuchSession,
     /// A bearer token that does not open its session.
-    #[error("the token is wrong")]
+    #[error("invalid token; log in again")]
     WrongToken,
     /// A gateway was asked for a user who keeps the keys elsewhere.
     #[error(
-        "this user's keys are kept by the user alone; use the sealed API, as the command line does"
+        "this user's keys are in local custody; use the command line or the end-to-end encrypted API"
     )]
     LocalCustody,
     /// A name was tried too often.
-    #[error("too many attempts for this name; try again later")]
+    #[error("too many login attempts for this user name; try again later")]
     TooManyAttempts,
     /// A page token that was made for something else.
-    #[error("the page token is not of this listing")]
+    #[error("the page token belongs to a different listing")]
     WrongPageToken,
     /// The moment a listing was of is gone.
-    #[error("the listing was interrupted; begin it again")]
+    #[error("the listing was interrupted; restart it from the first page")]
     ListingGone,
     /// There is no session.
-    #[error("nobody is logged in: `coffer login NAME`")]
+    #[error("not logged in; run `coffer login NAME`")]
     NotLoggedIn,
     /// What a server handed out is not what was signed or sealed.
     #[error(
-        "the answer was refused, it has been tampered with: {what}. Nothing of it was used. If this stays, tell your administrator"
+        "the server's response failed verification and was discarded: {what}. It may have been tampered with; \
+         if this persists, contact your administrator"
     )]
     Tampered {
         /// What did not hold.
@@ -202,38 +201,39 @@ pub enum ClientError {
     },
     /// A server answered with something older than what was seen before.
     #[error(
-        "the answer was refused, it is older than what was seen before: {what}. The cluster may have been rolled back; tell your administrator"
+        "the server's response is older than one seen before and was discarded: {what}. The cluster may have \
+         been rolled back; contact your administrator"
     )]
     RolledBack {
         /// What went backwards.
         what: String,
     },
     /// Another cluster answers than the one that was pinned, or its descriptor does not hold.
-    #[error("this is not the cluster that was met before: {why}")]
+    #[error("cluster identity has changed: {why}")]
     WrongCluster {
         /// What does not fit.
         why: String,
     },
     /// Fewer than two storage nodes proved that they hold a chunk.
-    #[error("too few storage nodes have the data: {what}; nothing was committed, try again")]
+    #[error("too few storage nodes stored the data: {what}; nothing was committed, try again")]
     NotDurable {
         /// What is missing.
         what: String,
     },
     /// Data the cluster should have is not to be had now.
-    #[error("data is missing: {what}. If this stays, tell your administrator")]
+    #[error("data is missing: {what}. If this persists, contact your administrator")]
     DataMissing {
         /// What is missing.
         what: String,
     },
     /// The quota of the home is used up.
-    #[error("the quota is used up; ask an administrator for more")]
+    #[error("quota exceeded; ask an administrator to raise it")]
     QuotaExceeded {
         /// The user or group whose home is full, if the operation names a path.
         owner: Option<UserName>,
     },
-    /// Nobody answered in time.
-    #[error("the cluster does not answer: {detail}")]
+    /// The cluster cannot serve the request now: it is unreachable, overloaded or out of space.
+    #[error("{}{detail}", if self.is_out_of_space() { "" } else { "cluster unavailable: " })]
     Unavailable {
         /// What the last attempt met, and what to do.
         detail: String,
@@ -257,7 +257,7 @@ pub enum ClientError {
         why: Arc<io::Error>,
     },
     /// A place where the session's keys must not be kept.
-    #[error("{} cannot hold a session: {why}", shown(path))]
+    #[error("cannot store a session in {}: {why}", shown(path))]
     UnsafeSessionFile {
         /// The place.
         path: PathBuf,
@@ -265,13 +265,13 @@ pub enum ClientError {
         why: String,
     },
     /// A local file changed while it was read.
-    #[error("{} changed while it was read; put it again", shown(path))]
+    #[error("{} changed while it was being read; upload it again", shown(path))]
     SourceChanged {
         /// The file.
         path: PathBuf,
     },
     /// Something that a later version of the program has made.
-    #[error("{what}: use a newer version of this program")]
+    #[error("{what}; upgrade Coffer")]
     Newer {
         /// What was found.
         what: String,
@@ -287,27 +287,28 @@ pub enum ClientError {
     Proposal(#[from] ProposalError),
     /// A server does not know what was asked for.
     #[error(
-        "the cluster does not know this call: it and this program are of different releases; use the program of \
-         the cluster's release, or have the cluster upgraded"
+        "the cluster does not support this request: client and cluster run different releases; use the client \
+         of the cluster's release, or ask for the cluster to be upgraded"
     )]
     OtherRelease,
     /// A name has another key than when the user met it first.
     #[error(
-        "{name} has another key than when you first met: somebody may pretend to be {name}. Ask {name} by another way \
-         what `coffer fingerprint` shows there, and compare it with `coffer fingerprint {name}`"
+        "{name} has another key than the one you pinned: someone may be impersonating {name}. Ask {name} over \
+         a separate channel for the output of `coffer fingerprint`, and compare it with `coffer fingerprint \
+         {name}`"
     )]
     KeyChanged {
         /// Whose name.
         name: String,
     },
     /// A server refused in a way that no retry changes.
-    #[error("the server refused: {detail}")]
+    #[error("the server rejected the request: {detail}")]
     Refused {
         /// What it said.
         detail: String,
     },
     /// A task of the engine ended without an answer.
-    #[error("the engine stopped in the middle of the operation")]
+    #[error("the client stopped before the operation finished")]
     Stopped,
 }
 
@@ -387,7 +388,7 @@ impl ClientError {
                 owner: subject.parse::<RemotePath>().ok().and_then(|path| path.home().cloned()),
             },
             Rejection::ReceiptsExpired => {
-                Self::NotDurable { what: format!("the receipts for {what} have run out") }
+                Self::NotDurable { what: format!("the storage receipts for {what} have expired") }
             }
             Rejection::Manifest | Rejection::Payload | Rejection::Invalid(_) => {
                 Self::Refused { detail: format!("{what}: {rejection}") }
@@ -412,7 +413,7 @@ impl ClientError {
             Some("PAGE_TOKEN_INVALID") => return Self::WrongPageToken,
             Some("DENIED") => return Self::Denied { what: "it is not shared with you".to_owned() },
             Some("NO_HISTORY") => {
-                let what = "nothing is shown of that time: nothing is kept of it, or you did not have access then";
+                let what = "no history is available for that time: it is not retained, or you did not have access then";
                 return Self::Invalid { what: what.to_owned() };
             }
             Some(NOT_TRUSTED) => {
@@ -421,13 +422,18 @@ impl ClientError {
             Some(NO_CONNECTION) => {
                 let server = server_of(reason.as_ref());
                 let detail = format!(
-                    "{server}: {detail}; look whether this is the right address, and whether a gateway runs there"
+                    "{server}: {detail}; check the address and that the gateway is running"
+                );
+                return Self::Unavailable { detail };
+            }
+            Some("DISK_FULL" | "CAPACITY_FULL") => {
+                let detail = format!(
+                    "{OUT_OF_SPACE}: {detail}; ask an administrator to add or free space (see `coffer df`)"
                 );
                 return Self::Unavailable { detail };
             }
             Some("NOT_LEADER" | "NO_QUORUM") => {
-                let detail = "its metadata members have no leader; more than half of them have to run, and \
-                              `coffer doctor` says which do";
+                let detail = "the metadata members have no leader; a majority must be running (check with `coffer doctor`)";
                 return Self::Unavailable { detail: detail.to_owned() };
             }
             _ => {}
@@ -447,6 +453,11 @@ impl ClientError {
             Code::Unimplemented => Self::OtherRelease,
             _ => Self::Refused { detail: format!("{} ({:?})", detail, status.code()) },
         }
+    }
+
+    /// Whether a server rejected a write because its disk or its configured capacity is full.
+    pub fn is_out_of_space(&self) -> bool {
+        matches!(self, Self::Unavailable { detail } if detail.starts_with(OUT_OF_SPACE))
     }
 
     /// Whether an answer of a server failed verification.
@@ -567,6 +578,24 @@ mod tests {
             let error = ClientError::of_status(&Status::not_found(text));
             assert_eq!(error.to_string(), "a user of this name does not exist");
         }
+    }
+
+    #[test]
+    fn a_full_disk_is_not_reported_as_an_outage() {
+        for reason in ["DISK_FULL", "CAPACITY_FULL"] {
+            let full = status(Code::ResourceExhausted, reason, "the disk is full", &[]);
+            let error = ClientError::of_status(&full);
+            // The variant determines the exit code.
+            assert!(matches!(error, ClientError::Unavailable { .. }) && error.is_out_of_space());
+            assert_eq!(
+                error.to_string(),
+                "the cluster is out of space: the disk is full; ask an administrator to add or free space \
+                 (see `coffer df`)"
+            );
+        }
+        let outage = ClientError::of_status(&Status::unavailable("no route"));
+        assert!(!outage.is_out_of_space());
+        assert_eq!(outage.to_string(), "cluster unavailable: no route; try again later");
     }
 
     /// Goal: a person learns what to do where client and cluster do not go together: by their releases, or by

@@ -39,7 +39,7 @@ impl Selection {
         for text in excluded {
             let text = text.trim_end_matches('/');
             let pattern = Pattern::new(text.trim_start_matches('/')).map_err(|error| {
-                let what = format!("the pattern {text} cannot be read: {error}");
+                let what = format!("invalid pattern {text}: {error}");
                 ClientError::Invalid { what }
             })?;
             let patterns =

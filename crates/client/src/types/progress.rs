@@ -38,10 +38,10 @@ pub trait Progress: Send + Sync {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Note {
     /// A pipe, socket or device: it has no content that could be stored.
-    #[error("passed over, for it is a pipe, socket or device")]
+    #[error("skipped: pipes, sockets and devices are not supported")]
     PassedOver,
     /// Somebody wrote to it meanwhile.
-    #[error("changed while it was read; what is stored may be partly older and partly newer")]
+    #[error("changed while it was being read; the stored copy may mix old and new data")]
     ChangedMeanwhile,
 }
 

@@ -10,20 +10,18 @@ const OLD_TLS: [&str; 2] =
 /// The text of a failed call, with its cause where that is a proxy.
 pub(crate) fn explained(detail: String) -> String {
     if OLD_TLS.iter().any(|it| detail.contains(it)) {
-        return "the server, or a proxy in front of it, does not speak TLS 1.3; see docs/proxies.md".to_owned();
+        return "the server, or a proxy in front of it, does not support TLS 1.3; see docs/proxies.md".to_owned();
     }
     if !detail.contains(PAGE) {
         return detail;
     }
     let answer = detail.rsplit_once("with status: ").map_or("an error", |(_, status)| status);
     let hint = if answer.starts_with("413") {
-        "it refuses large requests, which in nginx `client_max_body_size 0;` changes"
+        "it rejects large requests (in nginx, set `client_max_body_size 0;`)"
     } else {
-        "its log says more"
+        "check the proxy's log"
     };
-    format!(
-        "a proxy in front of the cluster answered by itself, with {answer}: {hint}; see docs/proxies.md"
-    )
+    format!("a proxy in front of the cluster responded with {answer}: {hint}; see docs/proxies.md")
 }
 
 #[cfg(test)]

@@ -185,12 +185,13 @@ fn nothing_else_may_change() {
     }
     let nobody = former().following().unwrap();
     let found = check(&nobody, &[token(), member(0), member(2)]);
-    assert_eq!(found, Err(DescriptorError::NotReplacement("it replaces nobody")));
+    assert_eq!(found, Err(DescriptorError::NotReplacement("it replaces no server")));
 }
 
 #[test]
 fn who_signs_a_replacement() {
-    let majority = Err(DescriptorError::NotReplacement("no majority of the members has signed it"));
+    let majority =
+        Err(DescriptorError::NotReplacement("it is not signed by a majority of the members"));
     let unsigned = Err(DescriptorError::Signature);
     let next = member_replaced();
     assert_eq!(check(&next, &[token()]), majority);

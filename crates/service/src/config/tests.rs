@@ -145,48 +145,49 @@ fn three_faults_are_reported_together() {
     let text = "listen = 'localhost'\nworkes = 3\n[tls]\n";
     assert_eq!(
         check(text, &[]).unwrap_err(),
-        "listen: is \"localhost\", expected an IP address with a port, such as \"0.0.0.0:7443\"\n\
-         tls.key: is missing, expected a path\n\
-         workes: is not a known key, did you mean workers?"
+        "listen: invalid value \"localhost\", expected an IP address with a port, such as \"0.0.0.0:7443\"\n\
+         tls.key: missing, expected a path\n\
+         workes: unknown key, did you mean workers?"
     );
 }
 
 #[test]
 fn each_fault_says_where_what_and_what_instead() {
     let size = "expected a size from 1MiB to 1TiB, such as \"256MiB\"";
-    let time = "expected a time from 10ms to 1m, such as 1500 (milliseconds), \"30s\" or \"12h\"";
+    let time =
+        "expected a duration from 10ms to 1m, such as 1500 (milliseconds), \"30s\" or \"12h\"";
     let long = "x".repeat(100);
     for (line, expected) in [
-        ("workers = 65", "workers: is 65, expected a whole number from 1 to 64".to_owned()),
-        ("workers = '8'", "workers: is \"8\", expected a whole number from 1 to 64".to_owned()),
-        ("workers = -1", "workers: is -1, expected a whole number from 1 to 64".to_owned()),
-        ("workers = 1.5", "workers: is 1.5, expected a whole number from 1 to 64".to_owned()),
-        ("cache_bytes = '1KiB'", format!("cache_bytes: is \"1KiB\", {size}")),
-        ("cache_bytes = '5XB'", format!("cache_bytes: is \"5XB\", {size}")),
-        ("cache_bytes = '-5MiB'", format!("cache_bytes: is \"-5MiB\", {size}")),
-        ("cache_bytes = 'MiB'", format!("cache_bytes: is \"MiB\", {size}")),
-        ("cache_bytes = '99999999999999TiB'", format!("cache_bytes: is \"99999999999999TiB\", {size}")),
-        ("timeout_ms = '2h'", format!("timeout_ms: is \"2h\", {time}")),
-        ("timeout_ms = 9", format!("timeout_ms: is 9, {time}")),
-        ("verbose = 1", "verbose: is 1, expected true or false".to_owned()),
-        ("name = ''", "name: is \"\", expected a text".to_owned()),
+        ("workers = 65", "workers: invalid value 65, expected a whole number from 1 to 64".to_owned()),
+        ("workers = '8'", "workers: invalid value \"8\", expected a whole number from 1 to 64".to_owned()),
+        ("workers = -1", "workers: invalid value -1, expected a whole number from 1 to 64".to_owned()),
+        ("workers = 1.5", "workers: invalid value 1.5, expected a whole number from 1 to 64".to_owned()),
+        ("cache_bytes = '1KiB'", format!("cache_bytes: invalid value \"1KiB\", {size}")),
+        ("cache_bytes = '5XB'", format!("cache_bytes: invalid value \"5XB\", {size}")),
+        ("cache_bytes = '-5MiB'", format!("cache_bytes: invalid value \"-5MiB\", {size}")),
+        ("cache_bytes = 'MiB'", format!("cache_bytes: invalid value \"MiB\", {size}")),
+        ("cache_bytes = '99999999999999TiB'", format!("cache_bytes: invalid value \"99999999999999TiB\", {size}")),
+        ("timeout_ms = '2h'", format!("timeout_ms: invalid value \"2h\", {time}")),
+        ("timeout_ms = 9", format!("timeout_ms: invalid value 9, {time}")),
+        ("verbose = 1", "verbose: invalid value 1, expected true or false".to_owned()),
+        ("name = ''", "name: invalid value \"\", expected a string".to_owned()),
         (
             "seeds = ['a:1', 'b']",
-            "seeds: is [\"a:1\", \"b\"], expected a list of addresses such as [\"node-0.example:7443\"]".to_owned(),
+            "seeds: invalid value [\"a:1\", \"b\"], expected a list of addresses such as [\"node-0.example:7443\"]".to_owned(),
         ),
-        ("tags = 'a,b'", "tags: is \"a,b\", expected a list of texts".to_owned()),
-        ("disks = 3", "disks: is 3, expected a list of at most 1024 tables, [[disks]]".to_owned()),
+        ("tags = 'a,b'", "tags: invalid value \"a,b\", expected a list of strings".to_owned()),
+        ("disks = 3", "disks: invalid value 3, expected a list of at most 1024 tables, [[disks]]".to_owned()),
         (
             "disks = [{ path = 'a', weight = 1 }, { path = 'b', wieght = 1 }]",
-            "disks[1].weight: is missing, expected a whole number from 1 to 100\n\
-             disks[1].wieght: is not a known key, did you mean disks[1].weight?"
+            "disks[1].weight: missing, expected a whole number from 1 to 100\n\
+             disks[1].wieght: unknown key, did you mean disks[1].weight?"
                 .to_owned(),
         ),
-        ("extra = {}", "extra.text: is missing, expected a text".to_owned()),
-        ("zzz = {}", "zzz: is not a known key".to_owned()),
+        ("extra = {}", "extra.text: missing, expected a string".to_owned()),
+        ("zzz = {}", "zzz: unknown key".to_owned()),
         (
             &format!("workers = '{long}'"),
-            format!("workers: is \"{}..., expected a whole number from 1 to 64", &long[..SHOWN_CHARS_MAX - 1]),
+            format!("workers: invalid value \"{}..., expected a whole number from 1 to 64", &long[..SHOWN_CHARS_MAX - 1]),
         ),
     ] {
         assert_eq!(check(&format!("{line}\n{LEAST}"), &[]).unwrap_err(), expected, "{line}");
@@ -198,16 +199,13 @@ fn faults_of_variables_name_the_variable() {
     for (variable, expected) in [
         (
             ("T__WORKERS", "many"),
-            "workers: is \"many\", expected a whole number from 1 to 64 (set by T__WORKERS)",
+            "workers: invalid value \"many\", expected a whole number from 1 to 64 (set by T__WORKERS)",
         ),
-        (
-            ("T__WORKRES", "2"),
-            "workres: is not a known key, did you mean workers? (set by T__WORKRES)",
-        ),
-        (("T__TSL__KEY", "k"), "tsl.key: is not a known key (set by T__TSL__KEY)"),
+        (("T__WORKRES", "2"), "workres: unknown key, did you mean workers? (set by T__WORKRES)"),
+        (("T__TSL__KEY", "k"), "tsl.key: unknown key (set by T__TSL__KEY)"),
         (
             ("T__LISTEN__PORT", "2"),
-            "listen.port: is \"2\", expected listen to be a table; it is set otherwise in the file \
+            "listen.port: invalid value \"2\", expected listen to be a table, but the file sets it to another type \
              (set by T__LISTEN__PORT)",
         ),
     ] {
@@ -219,7 +217,7 @@ fn faults_of_variables_name_the_variable() {
 fn a_file_that_is_not_toml_is_named_as_such() {
     let error = check("listen", &[]).unwrap_err();
     assert!(
-        error.starts_with("the configuration is not TOML: ") && error.contains("line 1"),
+        error.starts_with("the configuration is not valid TOML: ") && error.contains("line 1"),
         "{error}"
     );
     let absent = read(Some(Path::new("/nonexistent/coffer.toml")), "T", build).unwrap_err();
@@ -237,7 +235,7 @@ fn a_caller_can_add_what_only_it_can_see() {
         }
     })
     .unwrap_err();
-    assert_eq!(error.to_string(), "a: is 1, expected not less than b");
+    assert_eq!(error.to_string(), "a: invalid value 1, expected not less than b");
 }
 
 /// Goal: a folder with a configuration can be put anywhere. Method: a relative and an absolute path in a file,

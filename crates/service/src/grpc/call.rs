@@ -15,7 +15,7 @@ use crate::grpc::status::status;
 pub async fn contained<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
     // What the call had borrowed is dropped with it; nothing half-changed is looked at again.
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| {
-        let text = "the answer is not gRPC as it should be";
+        let text = "invalid gRPC response";
         Err(status(Code::Internal, "ANSWER_UNREADABLE", text, &[]))
     })
 }

@@ -160,7 +160,7 @@ pub struct Network {
 
 /// Text that is no network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("not a network: expected an address, or one with a number of bits, such as 10.0.0.0/8")]
+#[error("invalid network: expected an IP address or a CIDR range, such as 10.0.0.0/8")]
 pub struct InvalidNetwork;
 
 impl Network {

@@ -121,7 +121,7 @@ impl ChannelOptions {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
     /// The address is not one.
-    #[error("{addr:?} is not an address; expected host:port")]
+    #[error("invalid address {addr:?}: expected host:port")]
     InvalidAddress {
         /// What was given.
         addr: String,
@@ -144,7 +144,7 @@ pub enum ConnectError {
     #[error("the connection failed")]
     Failed(#[source] transport::Error),
     /// It took too long.
-    #[error("the connection took too long")]
+    #[error("the connection timed out")]
     TooSlow,
 }
 

@@ -58,7 +58,7 @@ where
         let answered = timeout(limit, answered);
         Box::pin(async move {
             answered.await.unwrap_or_else(|_| {
-                let text = "the call was not answered by its deadline";
+                let text = "deadline exceeded";
                 Ok(status(Code::DeadlineExceeded, "DEADLINE_PASSED", text, &[]).into_http())
             })
         })

@@ -29,8 +29,8 @@ pub struct Moved(Vec<Move>);
 impl Moved {
     /// Reads `moved`; without it nobody has moved.
     pub fn read(reader: &Reader<'_>) -> Self {
-        let expected = "a list of FORMER=PRESENT, each host:port, such as \
-                        [\"10.0.0.1:7421=10.1.0.1:7421\"]";
+        let expected =
+            "a list of OLD=NEW pairs of host:port, such as [\"10.0.0.1:7421=10.1.0.1:7421\"]";
         Self(reader.list_of_parsed("moved", expected))
     }
 

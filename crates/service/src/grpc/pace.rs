@@ -371,7 +371,7 @@ impl Arriving {
             self.unfinished = unfinished;
         }
         if !self.traffic.hold(more) {
-            let text = "too many messages are on their way in here; try again in a moment";
+            let text = "the server is receiving too many requests; try again shortly";
             let (code, reason) = (Code::ResourceExhausted, "OVERLOADED");
             return Err(status_with_retry(code, reason, text, &[], OVERLOAD_PAUSE));
         }
@@ -404,7 +404,7 @@ impl HttpBody for Arriving {
                 let silence_max = self.silence_max();
                 let limit = self.limit.get_or_insert_with(|| Box::pin(sleep(silence_max)));
                 ready!(limit.as_mut().poll(cx));
-                let text = "the request did not arrive in time";
+                let text = "timed out receiving the request";
                 Poll::Ready(Some(Err(status(Code::DeadlineExceeded, "TOO_SLOW", text, &[]))))
             }
         }

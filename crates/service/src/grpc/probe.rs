@@ -16,22 +16,22 @@ use crate::tls::{Validity, client_config_without_certificate};
 #[derive(Debug, thiserror::Error)]
 pub enum ShownError {
     /// Its time is over.
-    #[error("its certificate has ended")]
+    #[error("its certificate has expired")]
     Ended,
     /// Its time has not begun.
-    #[error("its certificate is not good yet")]
+    #[error("its certificate is not valid yet")]
     NotYetGood,
     /// It is of somebody else.
-    #[error("its certificate is not for this name")]
+    #[error("its certificate is not valid for this name")]
     OtherName,
     /// Nobody who is trusted vouches for it.
-    #[error("its certificate is of an authority that is not trusted here")]
+    #[error("its certificate is signed by an untrusted CA")]
     OtherAuthority,
     /// There was no TLS, or none that we speak.
-    #[error("no TLS connection: {0}")]
+    #[error("TLS handshake failed: {0}")]
     Failed(String),
     /// It took too long.
-    #[error("it does not answer in time")]
+    #[error("the connection attempt timed out")]
     TooSlow,
 }
 
@@ -55,7 +55,7 @@ pub async fn shown_certificate(
     let stream = shaken.await.map_err(|_| ShownError::TooSlow)?.map_err(|error| why(&error))?;
     let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let validity = shown.and_then(Validity::of);
-    validity.ok_or_else(|| ShownError::Failed("its certificate cannot be read".to_owned()))
+    validity.ok_or_else(|| ShownError::Failed("its certificate cannot be parsed".to_owned()))
 }
 
 /// Why a server was not trusted, if that is what an error of a connection comes from. More attempts find the same.

@@ -71,7 +71,7 @@ impl ServerStats {
     pub fn shown_in(metrics: &Metrics) -> Result<Arc<Self>, MetricsError> {
         let stats = Arc::<Self>::default();
         let shown = Arc::clone(&stats);
-        let help = "Connections by what became of them";
+        let help = "Connections, by outcome";
         metrics.counted("coffer_connections_total", help, &["outcome"], move || {
             let outcomes = [
                 ("ready", &shown.connections_ready),
@@ -231,7 +231,7 @@ impl GrpcServer {
         let close_late = async {
             shutdown.cancelled().await;
             sleep(limits.drain_timeout).await;
-            tracing::info!("requests still under way are cut off");
+            tracing::info!("cancelling requests still in flight");
             closing.cancel();
             pending().await
         };

@@ -119,7 +119,7 @@ pub fn relayed(failure: &Status) -> Status {
         _ => is_local(failure),
     };
     if broken {
-        let text = "the connection to another process of the cluster failed";
+        let text = "the connection to another server in the cluster failed";
         return status(Code::Unavailable, PEER_UNREACHABLE, text, &[]);
     }
     let details = failure.details().to_vec();

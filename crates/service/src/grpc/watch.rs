@@ -90,7 +90,7 @@ pub struct Watch {
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
     /// Two metrics have one name.
-    #[error("the metrics contradict each other")]
+    #[error("conflicting metric definitions")]
     Metrics(#[from] prometheus::Error),
     /// The audit log cannot be written.
     #[error("cannot open the audit log {}", path.display())]
@@ -112,13 +112,13 @@ impl Watch {
         let operations = IntCounterVec::new(
             Opts::new(
                 "coffer_operations_total",
-                "Objects that something was done to, or that this was refused for, as the audit log has it",
+                "Objects affected by audited operations, including rejected operations",
             ),
             &["action", "decision"],
         )?;
         let clock_offset = Gauge::new(
             "coffer_clock_offset_seconds",
-            "By how much this machine's clock is ahead of the leading metadata member's",
+            "Offset of this machine's clock from the metadata leader's; positive if ahead",
         )?;
         if collect != Collect::Nothing {
             metrics.add(Box::new(operations.clone()))?;

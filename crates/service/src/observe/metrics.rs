@@ -84,24 +84,24 @@ impl Metrics {
         let by_method = ["grpc_type", "grpc_service", "grpc_method"];
         let by_code = ["grpc_type", "grpc_service", "grpc_method", "grpc_code"];
         let started = IntCounterVec::new(
-            Opts::new("grpc_server_started_total", "Calls that have come, by method"),
+            Opts::new("grpc_server_started_total", "Calls started, by method"),
             &by_method,
         )?;
         let handled = IntCounterVec::new(
-            Opts::new("grpc_server_handled_total", "Calls that have ended, by method and code"),
+            Opts::new("grpc_server_handled_total", "Calls completed, by method and status code"),
             &by_code,
         )?;
         let seconds = HistogramVec::new(
             HistogramOpts::new(
                 "grpc_server_handling_seconds",
-                "Time until the answer began; of a stream, until it ended",
+                "Latency until the response starts, or for a stream until it ends",
             )
             .buckets(SECONDS.to_vec()),
             &by_method,
         )?;
-        let in_flight = IntGauge::new("grpc_server_in_flight", "Calls that are being handled")?;
+        let in_flight = IntGauge::new("grpc_server_in_flight", "Calls in flight")?;
         let refused = IntCounterVec::new(
-            Opts::new("coffer_refused_total", "Calls that were refused, by reason"),
+            Opts::new("coffer_refused_total", "Calls rejected, by reason"),
             &["reason"],
         )?;
         let lost_events = IntCounter::new(
@@ -109,7 +109,10 @@ impl Metrics {
             "Audit events that could not be written",
         )?;
         let build = IntGaugeVec::new(
-            Opts::new("coffer_build_info", "Always 1; says what the process does, and its version"),
+            Opts::new(
+                "coffer_build_info",
+                "Always 1; the labels give the role and version of the process",
+            ),
             &["role", "version"],
         )?;
         build.with_label_values(&[role, env!("CARGO_PKG_VERSION")]).set(1);

@@ -35,13 +35,15 @@ pub enum LogFormat {
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
     /// A word that is no level.
-    #[error("{level:?} is no log level; expected error, warn, info, debug, trace or off")]
+    #[error("invalid log level {level:?}: expected error, warn, info, debug, trace or off")]
     UnknownLevel {
         /// What was given.
         level: String,
     },
     /// The filter is not one.
-    #[error("{filter:?} is not a log filter; expected something like \"info\" or \"info,h2=warn\"")]
+    #[error(
+        "invalid log filter {filter:?}: expected a filter such as \"info\" or \"info,h2=warn\""
+    )]
     InvalidFilter {
         /// What was given.
         filter: String,
@@ -50,13 +52,13 @@ pub enum TelemetryError {
         source: tracing_subscriber::filter::ParseError,
     },
     /// The collector's address is not one.
-    #[error("{endpoint:?} is not the address of a collector; expected http://host:port")]
+    #[error("invalid collector address {endpoint:?}: expected http://host:port")]
     InvalidEndpoint {
         /// What was given.
         endpoint: String,
     },
     /// The exporters cannot be made.
-    #[error("traces and logs cannot be exported")]
+    #[error("cannot export traces and logs")]
     Export(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 

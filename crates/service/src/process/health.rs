@@ -74,7 +74,7 @@ pub async fn alive_while<T>(
     let done = work.await;
     stop.cancel();
     if let Ok(Err(error)) = serving.await {
-        tracing::warn!(%error, "health was not served while this process waited");
+        tracing::warn!(%error, "the health endpoint failed during startup");
     }
     Ok(done)
 }
@@ -161,7 +161,7 @@ impl Health {
         let (health, stop) = (self.clone(), shutdown.token());
         shutdown.spawn("serve health and metrics", async move {
             if let Err(error) = health.serve_plain(listener, stop).await {
-                tracing::warn!(%error, "health and metrics are not served any more");
+                tracing::warn!(%error, "the health and metrics server stopped");
             }
         });
         Ok(())

@@ -28,7 +28,7 @@ pub enum Cause {
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Signal => f.write_str("a signal asked for it"),
+            Self::Signal => f.write_str("received a signal"),
             Self::Requested(why) => f.write_str(why),
             Self::Panicked(task) => write!(f, "the task {task} panicked"),
         }
@@ -91,8 +91,7 @@ impl Shutdown {
         Ok(tokio::spawn(async move {
             while let Some(Some(())) = shutdown.root.run_until_cancelled(hangup.recv()).await {
                 tracing::info!(
-                    "SIGHUP: the audit log goes on in a new file if the former was moved; a changed configuration \
-                     counts from the next start on"
+                    "SIGHUP: reopening the audit log if it was moved; configuration changes need a restart"
                 );
             }
         }))

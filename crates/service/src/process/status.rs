@@ -54,7 +54,7 @@ impl ProcessWatch {
         let expiry = IntGaugeVec::new(
             Opts::new(
                 "coffer_certificate_expiry_timestamp_seconds",
-                "When a certificate ends, in seconds since the Unix epoch",
+                "Certificate expiry time, in seconds since the Unix epoch",
             ),
             &["what"],
         )?;
@@ -63,7 +63,7 @@ impl ProcessWatch {
             certificate_expiry: expiry.with_label_values(&["own"]),
             authority_expiry: expiry.with_label_values(&["authority"]),
             volume_size: metrics.gauge("coffer_volume_size_bytes", "Size of the volume")?,
-            volume_free: metrics.gauge("coffer_volume_free_bytes", "Free room on the volume")?,
+            volume_free: metrics.gauge("coffer_volume_free_bytes", "Free space on the volume")?,
         };
         let watch = Self { tls, volume, gauges, latest: Mutex::default() };
         watch.look();

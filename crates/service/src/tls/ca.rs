@@ -65,12 +65,10 @@ pub enum OneBoxError {
         source: io::Error,
     },
     /// Nothing that the authority signs counts any more.
-    #[error(
-        "the authority's own certificate has ended; make another authority, as docs/machines.md says"
-    )]
+    #[error("the CA certificate has expired; create a new CA (see docs/machines.md)")]
     AuthorityEnded,
     /// The system gave no randomness.
-    #[error("the system gave no random bytes for a new authority")]
+    #[error("cannot get random bytes from the system for a new CA")]
     Random(#[source] getrandom::Error),
 }
 
@@ -115,9 +113,9 @@ impl OneBoxCa {
         let key_pem = Zeroizing::new(read(&dir.join(CA_KEY_FILE))?);
         let pem = read(&dir.join(CA_FILE))?;
         let key = KeyPair::from_pem_and_sign_algo(&key_pem, &PKCS_ECDSA_P256_SHA256)
-            .map_err(certificate_error("understand the authority's key"))?;
+            .map_err(certificate_error("parse the CA key"))?;
         let issuer = Issuer::from_ca_cert_pem(&pem, key)
-            .map_err(certificate_error("understand the authority's certificate"))?;
+            .map_err(certificate_error("parse the CA certificate"))?;
         Ok(Self { pem, issuer })
     }
 
@@ -125,10 +123,9 @@ impl OneBoxCa {
     pub fn read(issuer: &Path, key: &Path) -> Result<Self, OneBoxError> {
         let key_pem = Zeroizing::new(read(key)?);
         let pem = read(issuer)?;
-        let key = KeyPair::from_pem(&key_pem)
-            .map_err(certificate_error("understand the authority's key"))?;
+        let key = KeyPair::from_pem(&key_pem).map_err(certificate_error("parse the CA key"))?;
         let issuer = Issuer::from_ca_cert_pem(&pem, key)
-            .map_err(certificate_error("understand the authority's certificate"))?;
+            .map_err(certificate_error("parse the CA certificate"))?;
         Ok(Self { pem, issuer })
     }
 
@@ -173,7 +170,7 @@ impl OneBoxCa {
     ) -> Result<String, OneBoxError> {
         let request = CertificateSigningRequestDer::from(request);
         let request = CertificateSigningRequestParams::from_der(&request)
-            .map_err(certificate_error("understand the request for a certificate"))?;
+            .map_err(certificate_error("parse the certificate request"))?;
         self.certify(&request.public_key, names, peer, life)
     }
 
@@ -186,7 +183,7 @@ impl OneBoxCa {
     ) -> Result<String, OneBoxError> {
         let names: Vec<String> =
             LOOPBACK.iter().chain(names).map(|name| (*name).to_owned()).collect();
-        let uri = peer.to_string().try_into().map_err(certificate_error("name the peer"))?;
+        let uri = peer.to_string().try_into().map_err(certificate_error("encode the peer ID"))?;
         let mut names = CertificateParams::new(names)
             .map_err(certificate_error("use a host name in a certificate"))?
             .subject_alt_names;
@@ -257,7 +254,7 @@ impl OneBoxCa {
         let key = new_key()?;
         let key_pem = Zeroizing::new(key.serialize_pem());
         let certificate =
-            params.self_signed(&key).map_err(certificate_error("sign the authority"))?;
+            params.self_signed(&key).map_err(certificate_error("sign the CA certificate"))?;
         Ok((Self { pem: certificate.pem(), issuer: Issuer::new(params, key) }, key_pem))
     }
 }
@@ -287,12 +284,12 @@ pub fn new_request() -> Result<(Vec<u8>, Zeroizing<String>), OneBoxError> {
     let key = new_key()?;
     let request = CertificateParams::default()
         .serialize_request(&key)
-        .map_err(certificate_error("ask for a certificate"))?;
+        .map_err(certificate_error("create a certificate request"))?;
     Ok((request.der().to_vec(), Zeroizing::new(key.serialize_pem())))
 }
 
 fn new_key() -> Result<KeyPair, OneBoxError> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error("make a key"))
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(certificate_error("generate a key"))
 }
 
 fn set_validity(params: &mut CertificateParams, life: Duration) {

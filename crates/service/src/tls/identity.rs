@@ -47,13 +47,13 @@ const ROLE_FIELD: usize = 32;
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
     /// The role is not a role's name.
-    #[error("{role:?} is not the name of a role (1 to 32 lower-case letters, digits and '-')")]
+    #[error("invalid role name {role:?}: use 1 to 32 lower-case letters, digits or '-'")]
     InvalidRole {
         /// What was given.
         role: String,
     },
     /// Another process has the volume.
-    #[error("the volume {} is in use by another process; two processes must never share one", dir.display())]
+    #[error("the volume {} is in use by another process; give each process its own volume", dir.display())]
     Locked {
         /// The volume.
         dir: PathBuf,
@@ -73,8 +73,8 @@ pub enum IdentityError {
     },
     /// The volume belongs to another cluster.
     #[error(
-        "the volume {} belongs to cluster {found}, not to {expected}; mount the right volume, correct the \
-         configured cluster, or give this process an empty volume so that it joins as a new one",
+        "the volume {} belongs to cluster {found}, not to {expected}; mount the correct volume, fix the \
+         configured cluster, or use an empty volume to join as a new server",
         dir.display()
     )]
     ForeignVolume {
@@ -87,8 +87,8 @@ pub enum IdentityError {
     },
     /// The identity file is damaged.
     #[error(
-        "{} is damaged ({reason}); restore it from a backup, or retire this process and start a new one on \
-         an empty volume (the file is left as it is)",
+        "{} is damaged ({reason}) and was left unchanged; restore it from a backup, or replace this server \
+         with one on an empty volume",
         path.display()
     )]
     Corrupt {
@@ -98,7 +98,7 @@ pub enum IdentityError {
         reason: &'static str,
     },
     /// The identity file was written by a later version of the program.
-    #[error("{} has format version {found}, this program knows only version {VERSION}; use a newer program", path.display())]
+    #[error("{} has format version {found}, but this release supports only version {VERSION}; upgrade Coffer", path.display())]
     UnknownVersion {
         /// The file.
         path: PathBuf,
@@ -117,7 +117,7 @@ pub enum IdentityError {
         source: io::Error,
     },
     /// The system gave no randomness.
-    #[error("the system gave no random bytes for a new identity")]
+    #[error("cannot get random bytes from the system for a new identity")]
     Random(#[source] getrandom::Error),
 }
 
@@ -148,7 +148,7 @@ impl ProcessIdentity {
         let lock = lock_volume(dir)?;
         let path = dir.join(FILE);
         // Under the lock there is no other writer whose unfinished file this could be.
-        remove_unfinished(&path).map_err(io_error("clean up beside", &path))?;
+        remove_unfinished(&path).map_err(io_error("remove temporary files next to", &path))?;
         let record = match fs::read(&path) {
             Ok(bytes) => Record::decode(&path, &Zeroizing::new(bytes))?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -363,35 +363,33 @@ impl Record {
 
     fn decode(path: &Path, bytes: &[u8]) -> Result<Self, IdentityError> {
         let corrupt = |reason| IdentityError::Corrupt { path: path.to_owned(), reason };
-        let rest = bytes
-            .strip_prefix(MAGIC)
-            .ok_or_else(|| corrupt("it does not begin like an identity"))?;
+        let rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("not an identity file"))?;
         let version = rest.get(..2).and_then(|version| version.try_into().ok());
         let version =
-            u16::from_le_bytes(version.ok_or_else(|| corrupt("it ends before its version"))?);
+            u16::from_le_bytes(version.ok_or_else(|| corrupt("truncated before the version"))?);
         if version != VERSION {
             return Err(IdentityError::UnknownVersion { path: path.to_owned(), found: version });
         }
         let bytes: &[u8; FILE_BYTES] =
-            bytes.try_into().map_err(|_| corrupt("it does not have the length of its version"))?;
+            bytes.try_into().map_err(|_| corrupt("wrong length for its version"))?;
         let (body, checksum) = bytes.split_at(FILE_BYTES - 32);
         if blake3::hash(body).as_bytes() != checksum {
-            return Err(corrupt("its checksum does not match"));
+            return Err(corrupt("checksum mismatch"));
         }
         // The checksum holds, so what follows was written by us; it is still read without trust.
         let role_len = usize::from(body[11]);
         let role = body[12..12 + ROLE_FIELD]
             .get(..role_len)
             .and_then(|role| std::str::from_utf8(role).ok())
-            .ok_or_else(|| corrupt("its role is not a role"))?;
+            .ok_or_else(|| corrupt("invalid role"))?;
         let seed = Zeroizing::new(field::<32>(body, 60));
         let cluster = match body[10] {
             0 => None,
             1 => Some(ClusterId::from_bytes(field(body, 92))),
-            _ => return Err(corrupt("it is neither bound nor unbound")),
+            _ => return Err(corrupt("invalid cluster binding")),
         };
         if SigningKey::from_bytes(&seed).verifying_key().to_bytes() != field(body, 124) {
-            return Err(corrupt("its public key is not that of its secret key"));
+            return Err(corrupt("the public key does not match the secret key"));
         }
         Ok(Self { role: role.to_owned(), id: field(body, 44), seed, cluster })
     }

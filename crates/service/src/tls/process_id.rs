@@ -25,7 +25,7 @@ pub struct ProcessId {
 
 /// Text that does not name a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not a peer id: expected coffer://<role>/<32 lower-case hexadecimal digits>")]
+#[error("invalid peer ID: expected coffer://<role>/<32 lower-case hexadecimal digits>")]
 pub struct InvalidProcessId;
 
 impl ProcessId {

@@ -119,15 +119,19 @@ fn every_fault_names_its_file() {
     for (files, named, kind) in [
         (TlsFiles { ca: absent.clone(), ..good.clone() }, &absent, "cannot read"),
         (TlsFiles { key: absent.clone(), ..good.clone() }, &absent, "cannot read"),
-        (TlsFiles { certificate: rubbish.clone(), ..good.clone() }, &rubbish, "is not PEM"),
-        (TlsFiles { certificate: empty.clone(), ..good.clone() }, &empty, "holds no certificate"),
-        (TlsFiles { key: empty.clone(), ..good.clone() }, &empty, "holds no private key"),
-        (TlsFiles { key: good.ca.clone(), ..good.clone() }, &good.ca, "holds no private key"),
         (
-            TlsFiles { key: other.key.clone(), ..good.clone() },
-            &other.key,
-            "cannot be used together",
+            TlsFiles { certificate: rubbish.clone(), ..good.clone() },
+            &rubbish,
+            "is not a valid PEM file",
         ),
+        (
+            TlsFiles { certificate: empty.clone(), ..good.clone() },
+            &empty,
+            "contains no certificate",
+        ),
+        (TlsFiles { key: empty.clone(), ..good.clone() }, &empty, "contains no private key"),
+        (TlsFiles { key: good.ca.clone(), ..good.clone() }, &good.ca, "contains no private key"),
+        (TlsFiles { key: other.key.clone(), ..good.clone() }, &other.key, "cannot use certificate"),
     ] {
         let error = LiveTls::load(files, ClientAuth::Required).unwrap_err().to_string();
         assert!(error.contains(&named.display().to_string()) && error.contains(kind), "{error}");

@@ -334,14 +334,14 @@ async fn pauses_are_allowed_between_messages_and_not_within() {
     };
     let refused =
         tokio::select! { refused = told(answer) => refused, () = dribble => unreachable!() };
-    assert!(refused.contains("did not arrive in time"), "{refused}");
+    assert!(refused.contains("timed out receiving the request"), "{refused}");
     assert!(began.elapsed() < PAUSE_MAX, "{:?}", began.elapsed());
 
     let (answer, mut body) = begin(&mut client).await;
     let began = Instant::now();
     body.send_data(message, false).unwrap();
     let refused = told(answer).await;
-    assert!(refused.contains("did not arrive in time"), "{refused}");
+    assert!(refused.contains("timed out receiving the request"), "{refused}");
     assert!(began.elapsed() >= PAUSE_MAX, "{:?}", began.elapsed());
 }
 
@@ -421,7 +421,7 @@ async fn unfinished_messages_are_bounded() {
             clients.push(client);
         }
         let refused = timeout(LONG, answers.next()).await.expect("one is too much").unwrap();
-        assert!(refused.contains("too many messages"), "{refused}");
+        assert!(refused.contains("receiving too many requests"), "{refused}");
         for body in &mut bodies {
             // The refused one does not listen any more.
             let _ = body.send_data(Bytes::new(), true);

@@ -123,7 +123,7 @@ async fn an_older_program_refuses_the_state_of_a_newer_one() {
     };
     assert_eq!(*found, CORE_VERSION_MAX + 1);
     let text = refused.to_string();
-    let version = format!("version {found} of the state machine");
+    let version = format!("core version {found},");
     for part in [version.as_str(), "or a newer one", "nothing was changed"] {
         assert!(text.contains(part), "{text}");
     }

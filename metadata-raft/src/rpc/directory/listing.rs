@@ -51,7 +51,7 @@ impl fmt::Display for Token {
 
 impl Token {
     pub(crate) fn parse(text: &str) -> Result<Self, Status> {
-        let refused = || invalid("PAGE_TOKEN", "this is not a page token");
+        let refused = || invalid("PAGE_TOKEN", "invalid page token");
         let parts: Vec<&str> = text.split('.').collect();
         let &["1", member, listing, after] = parts.as_slice() else { return Err(refused()) };
         let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| refused());
@@ -147,7 +147,7 @@ impl State {
 
 /// A listing cannot go on, but a new one can begin.
 pub(crate) fn snapshot_gone() -> Status {
-    let text = "the snapshot of this listing is gone: list again from the first page";
+    let text = "the listing's snapshot has expired; restart from the first page";
     status(Code::Aborted, "SNAPSHOT_GONE", text, &[])
 }
 

@@ -220,8 +220,7 @@ impl<'a, T: Tables> Answers<'a, T> {
         chunks.sort_unstable();
         chunks.dedup();
         if chunks.len() > TICKET_CHUNKS_MAX {
-            let text = "the pages of these slots name more chunks than one ticket can; ask for fewer \
-                        slots, or begin at a multiple of 64";
+            let text = "the slot range covers too many chunks for one ticket; request fewer slots, or start at a multiple of 64";
             return Err(invalid("SLOT_RANGE", text));
         }
         let ticket = self.office.issue(self.tables, &self.void_until, Grant::Read { chunks })?;

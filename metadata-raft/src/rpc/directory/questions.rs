@@ -46,7 +46,7 @@ pub(crate) enum Question {
 impl Question {
     pub(crate) fn parse_all(queries: Vec<pb::Query>) -> Result<Vec<Self>, Status> {
         if queries.is_empty() || queries.len() > QUERIES_PER_READ {
-            return Err(invalid("QUERIES", "a read has 1 to 64 queries"));
+            return Err(invalid("QUERIES", "a read must have 1 to 64 queries"));
         }
         queries.into_iter().map(Self::parse).collect()
     }
@@ -55,11 +55,11 @@ impl Question {
         match query.query {
             Some(pb::query::Query::Walk(walk)) => {
                 if walk.tags.is_empty() || walk.tags.len() > PATH_DEPTH_MAX {
-                    return Err(invalid("TAGS", "a walk has 1 to 256 name tags"));
+                    return Err(invalid("TAGS", "a walk must have 1 to 256 name tags"));
                 }
                 let tag = |bytes: &bytes::Bytes| {
                     NameTag::try_from(&bytes[..])
-                        .map_err(|_| invalid("TAGS", "a name tag has 32 bytes"))
+                        .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))
                 };
                 let (want, share) = parse_want(walk.want)?;
                 Ok(Self::Walk {
@@ -87,7 +87,7 @@ impl Question {
             }
             Some(pb::query::Query::Holdings(query)) => {
                 let tag = NameTag::try_from(&query.tag[..])
-                    .map_err(|_| invalid("TAGS", "a name tag has 32 bytes"))?;
+                    .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))?;
                 Ok(Self::Holdings {
                     name: EntryKey { directory: inode(&query.directory)?, tag },
                     before: query.before.map(op_place).transpose()?,
@@ -108,7 +108,7 @@ impl Question {
             }
             Some(pb::query::Query::Request(query)) => RequestId::try_from(&query.request[..])
                 .map(Self::Request)
-                .map_err(|_| invalid("INVALID", "a request id has 16 bytes")),
+                .map_err(|_| invalid("INVALID", "a request ID must be 16 bytes")),
             Some(pb::query::Query::Whereabouts(query)) => {
                 Ok(Self::Whereabouts(inode(&query.inode)?))
             }
@@ -123,7 +123,7 @@ impl Question {
             }
             Some(pb::query::Query::Record(query)) => {
                 let hash = query.hash.as_ref().try_into().map(Hash::from_bytes);
-                let hash = hash.map_err(|_| invalid("INVALID", "a leaf hash has 32 bytes"))?;
+                let hash = hash.map_err(|_| invalid("INVALID", "a leaf hash must be 32 bytes"))?;
                 let earlier = query.earlier.min(EARLIER_RECORDS_MAX);
                 Ok(Self::Record { hash: LeafHash::from_hash(hash), earlier })
             }
@@ -141,7 +141,7 @@ impl Question {
                     _ => Named::Id(user(&query.principal)?),
                 },
             }),
-            None => Err(invalid("QUERIES", "a query is empty, or of a kind not known here")),
+            None => Err(invalid("QUERIES", "a query is empty or of an unsupported type")),
         }
     }
 
@@ -364,7 +364,7 @@ fn trashed<T: Tables>(item: Trashed, answers: &mut Answers<'_, T>) -> Result<pb:
 
 fn op_place(place: pb::OpPlace) -> Result<OpRef, Status> {
     let index = u16::try_from(place.index)
-        .map_err(|_| invalid("INVALID", "a bundle has at most 256 ops"))?;
+        .map_err(|_| invalid("INVALID", "a bundle must have at most 256 ops"))?;
     Ok(OpRef { sequence: place.sequence, index })
 }
 
@@ -376,16 +376,19 @@ fn past_rows(asked: u32) -> usize {
 }
 
 pub(crate) fn inode(bytes: &[u8]) -> Result<InodeId, Status> {
-    InodeId::try_from(bytes).map_err(|_| invalid("INODE", "an inode id has 16 bytes"))
+    InodeId::try_from(bytes).map_err(|_| invalid("INODE", "an inode ID must be 16 bytes"))
 }
 
 fn user(bytes: &[u8]) -> Result<PrincipalId, Status> {
-    PrincipalId::try_from(bytes).map_err(|_| invalid("INVALID", "the id of a user has 16 bytes"))
+    PrincipalId::try_from(bytes).map_err(|_| invalid("INVALID", "a user ID must be 16 bytes"))
 }
 
 fn slot_range(from: u64, to: u64) -> Result<(), Status> {
     if to < from || to - from > SLOTS_PER_QUERY {
-        return Err(invalid("SLOT_RANGE", "a range of slots ascends and has at most 1024"));
+        return Err(invalid(
+            "SLOT_RANGE",
+            "a slot range must be ascending and cover at most 1024 slots",
+        ));
     }
     Ok(())
 }

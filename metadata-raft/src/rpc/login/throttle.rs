@@ -92,7 +92,7 @@ impl Guesses {
         } else if is_familiar {
             None
         } else if counts.names[at.name] >= NAME_MAX {
-            Some("too many attempts for this name from everywhere; wait a minute")
+            Some("too many attempts for this name across all networks; wait a minute")
         } else if counts.networks[at.network] >= NETWORK_MAX {
             Some("too many attempts from this network; wait a minute")
         } else {

@@ -74,13 +74,13 @@ fn client(
 }
 
 fn of_gateways() -> Status {
-    let text = "gateways answer this, for users who log in there";
+    let text = "this call is available only through a gateway's files API";
     status(Code::Unimplemented, "UNSUPPORTED", text, &[])
 }
 
 fn file(version: &pb::VersionOfFile) -> Result<FileVersion, Status> {
     let inode = InodeId::try_from(&version.inode[..]);
-    Ok((inode.map_err(|_| invalid("INODE", "an inode id has 16 bytes"))?, version.version))
+    Ok((inode.map_err(|_| invalid("INODE", "an inode ID must be 16 bytes"))?, version.version))
 }
 
 impl PeerCalls {
@@ -284,14 +284,14 @@ impl PeersService for PeerCalls {
             || message.addresses.iter().any(|address| address.len() > ADDRESS_BYTES_MAX)
             || message.files.len() > FILES_PER_PEER;
         if is_too_long || message.certificate.is_empty() {
-            let text = "a peer has a certificate of at most 2 KiB, a name of at most 64 bytes, 8 addresses and 1,024 files";
+            let text = "a peer is limited to a 2 KiB certificate, a 64-byte name, 8 addresses and 1,024 files";
             return Err(invalid("ARGUMENT_INVALID", text));
         }
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
         let (session, session_key) = (proof.certificate, *proof.key.as_bytes());
         if !message.leaving && !names_session(&message.certificate, &session) {
             // Otherwise somebody could pass off the machine of another user as the own one.
-            let text = "the certificate of a peer names the session that it takes part with";
+            let text = "the peer's certificate must be issued for its session";
             return Err(invalid("ARGUMENT_INVALID", text));
         }
         let caller = self.caller(proof, note).await?;
@@ -319,7 +319,7 @@ impl PeersService for PeerCalls {
         let files = message.files_changed.then_some(files);
         let noted = self.presence.heartbeat(at, now_ms, (session, who), about, files);
         let (known, next) = noted.map_err(|_| {
-            let text = "a user has at most 16 peers online, and a cluster 10,000";
+            let text = "too many peers online: the limit is 16 per user and 10,000 per cluster";
             status(Code::ResourceExhausted, "TOO_MANY_PEERS", text, &[])
         })?;
         let next_ms = u32::try_from(next.as_millis()).unwrap_or(u32::MAX);
@@ -340,7 +340,10 @@ impl PeersService for PeerCalls {
         let is_id = |id: &str| id.len() == 64 && id.bytes().all(|it| it.is_ascii_hexdigit());
         let token = &message.page_token;
         if !token.is_empty() && !token.rsplit_once('/').is_some_and(|(_, id)| is_id(id)) {
-            return Err(invalid("PAGE_TOKEN_INVALID", "the page token is not from this listing"));
+            return Err(invalid(
+                "PAGE_TOKEN_INVALID",
+                "the page token belongs to a different listing",
+            ));
         }
         // What is given out is in one order, and the token says where to go on.
         let place = |peer: &pb::Peer| format!("{}/{}/{}", peer.user, peer.device, peer.id);
@@ -391,7 +394,7 @@ impl PeersService for PeerCalls {
         let (proof, note) = (self.context.proof(&request)?, note_of(&request));
         let message = request.into_inner();
         if message.files.len() > FILES_PER_FIND {
-            return Err(invalid("QUERIES", "sources are asked for of at most 64 files"));
+            return Err(invalid("QUERIES", "at most 64 files are allowed per call"));
         }
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
         let session = proof.certificate;
@@ -432,7 +435,7 @@ impl PeersService for PeerCalls {
         self.context.here()?;
         let callers = request.into_inner().callers;
         if callers.len() > SESSIONS_PER_FEED {
-            return Err(invalid("QUERIES", "one call asks about at most 1,024 sessions"));
+            return Err(invalid("QUERIES", "at most 1,024 sessions are allowed per call"));
         }
         let caller = self.caller(proof, note).await?;
         let served: Vec<ServedSession> = callers

@@ -29,7 +29,7 @@ const SNAPSHOT_RETRY: Duration = Duration::from_secs(1);
 type Pieces = Streaming<pb::StreamSnapshotRequest>;
 
 fn cut_off() -> Status {
-    snapshot_refused(&SnapshotError::Damaged("it is cut off"))
+    snapshot_refused(&SnapshotError::Damaged("truncated"))
 }
 
 /// The snapshot service of one member.
@@ -62,7 +62,7 @@ impl SnapshotService for Snapshots {
         let header = Header::decode(&first, &cluster).map_err(|error| snapshot_refused(&error))?;
         let leader = header.vote.leader_id.node_id;
         if leader != member.as_u64() || !header.vote.committed {
-            return Err(denied("a member sends snapshots in its own name only, while it leads"));
+            return Err(denied("only the leader can send snapshots, under its own ID"));
         }
         let metrics = self.context.leadership.raft.metrics().borrow().clone();
         // What is known already need not come again, and of who leads no more nothing is taken.
@@ -77,7 +77,7 @@ impl SnapshotService for Snapshots {
             Err(status) => Err(status),
         };
         if let Err(status) = &answer {
-            tracing::warn!(%member, %status, "a snapshot was not taken");
+            tracing::warn!(%member, %status, "cannot install a snapshot");
         }
         // Whatever of it did not come into force is removed, before another may begin; unless somebody
         // still has it, and may yet install it.
@@ -122,7 +122,7 @@ impl Snapshots {
             }
         }
         if next_piece(pieces).await?.is_some() {
-            return Err(snapshot_refused(&SnapshotError::Damaged("it goes on after its end")));
+            return Err(snapshot_refused(&SnapshotError::Damaged("unexpected data after the end")));
         }
         storing(move || receiving.finish()).await
     }
@@ -148,7 +148,7 @@ async fn next_piece(pieces: &mut Pieces) -> Result<Option<bytes::Bytes>, Status>
     match timeout(PIECE_TIMEOUT, pieces.message()).await {
         Ok(piece) => Ok(piece?.map(|piece| piece.message)),
         Err(_) => {
-            let text = "the next piece of the snapshot did not come in time";
+            let text = "timed out waiting for the next part of the snapshot";
             Err(status(Code::DeadlineExceeded, "SNAPSHOT_STALLED", text, &[]))
         }
     }

@@ -43,8 +43,8 @@ pub enum StoreError {
     },
     /// The store was written by a later version of the program.
     #[error(
-        "the metadata store {} has format version {found}, this program knows only versions \
-         {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; use a newer program",
+        "the metadata store {} has format version {found}, but this release supports only versions \
+         {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; upgrade Coffer",
         path.display()
     )]
     UnknownVersion {
@@ -55,9 +55,8 @@ pub enum StoreError {
     },
     /// The state is of a later version of the state machine than this program has.
     #[error(
-        "the state of this cluster is of version {found} of the state machine, and this program knows \
-         versions up to {CORE_VERSION_MAX}: start the program that ran here before, or a newer one; \
-         nothing was changed"
+        "the cluster has core version {found}, but this release supports versions up to {CORE_VERSION_MAX}; \
+         run the release that ran here before, or a newer one (nothing was changed)"
     )]
     LaterState {
         /// The version in force.
@@ -65,9 +64,8 @@ pub enum StoreError {
     },
     /// Something is gone that was durable once.
     #[error(
-        "the metadata store {} has lost its end: it was durable up to {durable} and goes up to {found}; what this \
-         member had promised is lost with it: restore the volume as it was, or retire the member and start a \
-         new one (nothing was changed)",
+        "the metadata store {} has lost synced writes: it was durable up to {durable} but ends at {found}. \
+         Replace the member with one on an empty volume (`coffer member replace`); nothing was changed",
         path.display()
     )]
     Shortened {
@@ -87,7 +85,7 @@ pub enum StoreError {
         reason: String,
     },
     /// Entries were to be removed that the state does not reflect yet.
-    #[error("the Raft log cannot be removed up to entry {index}: it is not applied up to there")]
+    #[error("cannot truncate the Raft log up to entry {index}: it is not applied yet")]
     NotApplied {
         /// The last entry to be removed.
         index: u64,
@@ -97,8 +95,7 @@ pub enum StoreError {
     Poisoned(String),
     /// What was read is not what was written. Another start would meet it again.
     #[error(
-        "the metadata store is poisoned, for it is damaged: {0}; restore the volume as it was, or give this member \
-         an empty one"
+        "the metadata store is poisoned because it is damaged: {0}; replace the member with one on an empty volume"
     )]
     Damaged(String),
 }

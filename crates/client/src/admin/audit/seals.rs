@@ -89,8 +89,8 @@ impl LogCheck {
                 self.report.seals += 1;
             } else {
                 self.report.faults.push(format!(
-                    "lines of the series {series} at member {member} were changed, added or taken out before the seal \
-                     of {time}"
+                    "lines of series {series} on member {member} were changed, added or removed before the \
+                     seal of {time}"
                 ));
             }
         }
@@ -106,8 +106,8 @@ impl LogCheck {
             let Some(own) = self.own.get(&(member.clone(), series.clone())) else { continue };
             for (seal, holder) in seals.iter().filter(|(seal, _)| !own.contains(*seal)) {
                 self.report.faults.push(format!(
-                    "the series {series} at member {member} was written anew: {holder} holds a seal of it, {}…, that it \
-                     does not have any more",
+                    "series {series} on member {member} was rewritten: {holder} holds a seal, {}…, that the \
+                     series no longer contains",
                     &seal[..seal.len().min(12)]
                 ));
             }
@@ -221,7 +221,7 @@ mod tests {
 
         let anew = log(MEMBERS[0], (1..=9).filter(|number| *number != 2));
         let faults = check(&anew, &held).faults;
-        assert!(faults.iter().any(|fault| fault.contains("written anew")), "{faults:?}");
+        assert!(faults.iter().any(|fault| fault.contains("was rewritten")), "{faults:?}");
         assert!(faults.iter().any(|fault| fault.contains("1 lines of coffer://gateway/07")));
     }
 }

@@ -342,7 +342,7 @@ impl FileSources {
 
     /// What a machine gave was not the chunk. It is not asked for anything again.
     pub(crate) fn lied(&self, id: PeerId) {
-        tracing::warn!(peer = %id, "a peer gave bytes that are not the chunk; it is left out");
+        tracing::warn!(peer = %id, "peer returned a corrupt chunk; skipping this peer");
         lock(&self.sources.liars).insert(id);
         let mut state = self.state();
         state.leave(id);

@@ -63,7 +63,7 @@ impl Goal {
             _ => return Err(ClientError::NotAFile { what: what() }),
         };
         let head = found.head.clone();
-        let head = head.ok_or_else(|| ClientError::tampered("a file without a version"))?;
+        let head = head.ok_or_else(|| ClientError::tampered("a file has no version"))?;
         if content.if_version.is_some_and(|version| version != found.version()) {
             return Err(ClientError::Conflict { what: what() });
         }

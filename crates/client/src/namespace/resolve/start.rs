@@ -104,7 +104,7 @@ impl Session {
         if let [first, _, ..] = chosen[..] {
             // One of them may be an impostor.
             let what = format!(
-                "two shares have the path {}; ask {} to share the one that was moved again",
+                "two shares have the path {}; ask {} to share the moved one again",
                 first.path, first.owner
             );
             return Err(ClientError::Denied { what });

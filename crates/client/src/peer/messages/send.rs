@@ -246,7 +246,7 @@ async fn prepare(session: &Session, to: &UserName, folder: &RemotePath) -> Resul
         Ok(entries) => {
             let is_ours = |name: &str| matches!(name, "messages" | "read");
             if !entries.iter().all(|entry| is_ours(entry.name.as_str())) {
-                let what = format!("{top}, which has other things in it than messages; rename it");
+                let what = format!("{top} (not a messages directory; rename it)");
                 return Err(ClientError::Exists { what });
             }
         }

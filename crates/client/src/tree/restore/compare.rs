@@ -49,7 +49,7 @@ pub(super) async fn compare(
     match then.place(&path, attrs_and_head()).await? {
         Place::Top | Place::Way(_) => {
             return Err(ClientError::Invalid {
-                what: format!("cannot restore {path}; name a home or a shared folder"),
+                what: format!("cannot restore {path}; specify a home directory or a shared folder"),
             });
         }
         Place::Home(root) => {
@@ -106,7 +106,7 @@ impl Comparison<'_> {
             }
             if self.is_full() {
                 let what = format!(
-                    "more than {DIFFERENCES_MAX} names differ; restore the subdirectories one by one"
+                    "more than {DIFFERENCES_MAX} entries differ; restore each subdirectory separately"
                 );
                 return Err(ClientError::Invalid { what });
             }
@@ -178,8 +178,8 @@ impl Comparison<'_> {
             let Current { found, live_in, .. } = match current {
                 Ok(current) if is_inside(&current) => current,
                 Ok(_) | Err(ClientError::Denied { .. }) => {
-                    let what =
-                        "it was moved out of the directory, and stays where it is".to_owned();
+                    let what = "it was moved out of the directory and was left in its new location"
+                        .to_owned();
                     self.tally.leave_alone(&item.path, ClientError::Invalid { what });
                     if item.path == self.tally.root {
                         // Nothing is restored, so the directory that has the path now stays.

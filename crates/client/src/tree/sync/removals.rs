@@ -73,7 +73,7 @@ impl Removals {
     ) -> Result<FileName, ClientError> {
         if self.replaced.len() >= REMOVALS_MAX {
             let what = format!(
-                "more than {REMOVALS_MAX} names change their file type; sync the subdirectories separately"
+                "more than {REMOVALS_MAX} entries changed type; sync each subdirectory separately"
             );
             return Err(ClientError::Invalid { what });
         }
@@ -175,8 +175,8 @@ impl Pass {
     }
 
     fn keep_extra(&mut self) {
-        let what = "names that only the target has, or that have another file type there, were kept because part of the \
-                    source could not be copied; fix that and sync again";
+        let what = "entries that exist only in the destination, or have a different type there, were kept because part \
+            of the source could not be copied; fix those errors and sync again";
         self.fail(ROOT.to_owned(), ClientError::Invalid { what: what.to_owned() });
     }
 }

@@ -150,7 +150,7 @@ impl Walk {
                 return Err(ClientError::NotADirectory { what: local.display().to_string() });
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => false,
-            Err(error) => return Err(ClientError::local("look at", local, error)),
+            Err(error) => return Err(ClientError::local("stat", local, error)),
         };
         let (path, apply) = (local.to_owned(), self.pass.options.apply);
         let gets_mode = attributes.is_some();

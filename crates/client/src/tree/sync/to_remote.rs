@@ -51,7 +51,7 @@ pub(super) async fn run(
     local: &Path,
     remote: &RemotePath,
 ) -> Result<SyncReport, ClientError> {
-    let found = fs::metadata(local).map_err(|error| ClientError::local("look at", local, error))?;
+    let found = fs::metadata(local).map_err(|error| ClientError::local("stat", local, error))?;
     if !found.is_dir() {
         return Err(ClientError::NotADirectory { what: local.display().to_string() });
     }
@@ -432,7 +432,7 @@ fn only_there(path: &Path, page: Vec<Found>) -> Result<Vec<Found>, ClientError> 
         match fs::symlink_metadata(&local) {
             Ok(_) => {}
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => extra.push(found),
-            Err(error) => return Err(ClientError::local("look at", &local, error)),
+            Err(error) => return Err(ClientError::local("stat", &local, error)),
         }
     }
     Ok(extra)

@@ -102,7 +102,7 @@ impl ConnectionAcceptor {
             let (stream, from) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot accept connections for the moment");
+                    tracing::warn!(%error, "temporarily unable to accept connections");
                     sleep(ACCEPT_PAUSE).await;
                     continue;
                 }

@@ -69,7 +69,10 @@ impl ServedStream {
     /// The stream, unless it is to be closed. Registers for being told so.
     fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
         if self.closing.as_mut().poll(cx).is_ready() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the server is closing"));
+            return Err(io::Error::new(
+                io::ErrorKind::ConnectionAborted,
+                "the server is shutting down",
+            ));
         }
         if let Some(why) = self.failed {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));

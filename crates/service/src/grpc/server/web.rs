@@ -23,7 +23,7 @@ pub struct Origin(HeaderValue);
 
 /// What it takes to be an [`Origin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("an origin is a scheme, a host, and a port that is not the usual one, without a path")]
+#[error("invalid origin: expected scheme://host[:port], without a path or a default port")]
 pub struct NoOrigin;
 
 impl FromStr for Origin {

@@ -65,7 +65,7 @@ impl Writer {
                 if !self.astray {
                     tracing::error!(
                         %error, path = %self.path.display(),
-                        "the audit log was moved, and another one cannot be begun; it goes on in the former file"
+                        "cannot reopen the audit log after it was moved; still writing to the previous file"
                     );
                 }
                 self.astray = true;
@@ -87,7 +87,7 @@ impl Writer {
         let file = append_to(&self.path)?;
         self.bytes = file.metadata()?.len();
         self.file = io::BufWriter::new(file);
-        tracing::info!(path = %self.path.display(), "the audit log was moved; it goes on in a new file");
+        tracing::info!(path = %self.path.display(), "audit log reopened after it was moved");
         Ok(())
     }
 
@@ -108,7 +108,7 @@ impl Writer {
             Err(error) => {
                 self.lost.inc_by(events);
                 if !self.failing {
-                    tracing::error!(%error, path = %self.path.display(), "the audit log cannot be written");
+                    tracing::error!(%error, path = %self.path.display(), "cannot write the audit log");
                 }
                 self.failing = true;
             }

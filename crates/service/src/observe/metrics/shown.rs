@@ -105,8 +105,11 @@ impl Limits {
         let gauges = |name: &str, help: &str| GaugeVec::new(Opts::new(name, help), &["limit"]);
         Ok(Self {
             all: Arc::default(),
-            used: gauges("coffer_limit_used", "How much of a bound of this process is used")?,
-            max: gauges("coffer_limit_max", "The bound; what goes beyond is refused or waits")?,
+            used: gauges("coffer_limit_used", "Current usage of a limited resource")?,
+            max: gauges(
+                "coffer_limit_max",
+                "Limit of a resource; requests beyond it are rejected or queued",
+            )?,
         })
     }
 

@@ -218,13 +218,13 @@ impl<E> Counted<E> {
         match outcome {
             Ok(()) => {
                 if self.failing.swap(false, Ordering::Relaxed) {
-                    tracing::info!(what, "the collector takes telemetry again");
+                    tracing::info!(what, "telemetry delivery resumed");
                 }
             }
             Err(error) => {
                 self.undelivered.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
                 if !self.failing.swap(true, Ordering::Relaxed) {
-                    tracing::warn!(what, %error, "telemetry cannot be delivered; it is dropped");
+                    tracing::warn!(what, %error, "cannot reach the collector; dropping telemetry");
                 }
             }
         }

@@ -21,10 +21,10 @@ pub enum RenewalError {
     #[error(transparent)]
     Read(#[from] TlsError),
     /// It is somebody else's.
-    #[error("the certificate names no process of a cluster")]
+    #[error("the certificate does not identify a cluster server")]
     Unnamed,
     /// Whoever made it is not this authority: the names in it are not to be trusted.
-    #[error("the certificate of {peer} was not issued by this cluster's authority")]
+    #[error("the certificate of {peer} was not issued by this cluster's CA")]
     Foreign {
         /// Whom it names.
         peer: ProcessId,
@@ -115,9 +115,9 @@ impl OneBoxCa {
                 GeneralName::DNSName(name) => SanType::DnsName(
                     (*name).try_into().map_err(certificate_error("use a host name"))?,
                 ),
-                GeneralName::URI(uri) => {
-                    SanType::URI((*uri).try_into().map_err(certificate_error("name the peer"))?)
-                }
+                GeneralName::URI(uri) => SanType::URI(
+                    (*uri).try_into().map_err(certificate_error("encode the peer ID"))?,
+                ),
                 GeneralName::IPAddress(bytes) => match ip_address(bytes) {
                     Some(address) => SanType::IpAddress(address),
                     None => continue,
@@ -130,7 +130,7 @@ impl OneBoxCa {
             .map_err(certificate_error("use a host name in a certificate"))?;
         names.extend(also.subject_alt_names);
         let key = SubjectPublicKeyInfo::from_der(leaf.public_key().raw)
-            .map_err(certificate_error("understand the key of a certificate"))?;
+            .map_err(certificate_error("parse a certificate's key"))?;
         Ok(self.sign(&key, names, peer, life)?)
     }
 }

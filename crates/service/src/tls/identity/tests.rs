@@ -63,7 +63,7 @@ fn a_volume_is_bound_once_and_for_ever() {
         matches!(refused, IdentityError::ForeignVolume { expected: B, found: A, .. }),
         "{refused:?}"
     );
-    assert!(refused.to_string().contains("mount the right volume"), "{refused}");
+    assert!(refused.to_string().contains("mount the correct volume"), "{refused}");
     for cluster in [None, Some(&A)] {
         let identity = open(dir.path(), cluster).unwrap();
         assert_eq!((identity.cluster(), *identity.id()), (Some(A), id));

@@ -405,7 +405,7 @@ fn people_share_by_the_command_line() {
 
     // A reader may not change anything, and the audit logs say so although the call itself was answered.
     let (code, said) = refused("carol", &["mkdir", "/alice/team/carols"]);
-    assert!(code == Some(6) && said.contains("not allowed"), "{code:?} {said}");
+    assert!(code == Some(6) && said.contains("permission denied"), "{code:?} {said}");
     let is_denied = |line: &str| {
         let line: serde_json::Value = serde_json::from_str(line).unwrap();
         line["method"] == "/coffer.v1.DirectoryService/Submit"

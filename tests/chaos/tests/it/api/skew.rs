@@ -114,7 +114,7 @@ fn a_later_client_is_understood_or_refused() {
         let stream = with_token(&token, futures_util::stream::iter(parts));
         let refused =
             FilesServiceClient::new(channel.clone()).put_stream(stream).await.unwrap_err();
-        check_refused(&refused, Code::InvalidArgument, "STREAM_MALFORMED", "than bytes");
+        check_refused(&refused, Code::InvalidArgument, "STREAM_MALFORMED", "only data");
         // Nothing of this made a version.
         assert_eq!(content(&channel, &token, "/alice/file").await, b"what was put");
 

@@ -44,7 +44,7 @@ fn a_client_an_hour_off_is_told_so() {
             let told = (58..=62).any(|minutes| {
                 said.contains(&format!("this machine's clock is {minutes} minutes {direction}"))
             });
-            assert!(told && said.contains("set it right"), "{args:?}: {said}");
+            assert!(told && said.contains("correct the clock"), "{args:?}: {said}");
         }
         assert_eq!(cluster.coffer("alice", &["ls", "/alice"]).unwrap(), "before\n");
     }
@@ -87,7 +87,7 @@ fn a_member_is_off(off_ms: i64) {
         assert!(now + NEARLY_MS >= now_ms(), "log time stays behind: {now}");
     }
     let log = cluster.log(ill).unwrap();
-    assert!(log.contains("this member's clock is not that of the other members"), "{log}");
+    assert!(log.contains("this member's clock differs from the other members'"), "{log}");
     // Half an hour of retention is not over, and the receipts of what was put were good.
     cluster.coffer("alice", &["restore", remote]).unwrap();
     cluster.coffer("alice", &["rm", remote]).unwrap();
