@@ -14,7 +14,7 @@ use serde_json::json;
 
 use crate::provision::bootstrap::authority_file;
 use crate::server::dev::Temporary;
-use crate::ui::output;
+use crate::ui::{output, sizes};
 use ceilings::Ceilings;
 use cpu::Processes;
 use failover::FailoverArgs;
@@ -48,19 +48,19 @@ const SMALL_BYTES: usize = 4096;
 /// What is measured, if not throughput and latencies.
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum BenchCommand {
-    /// One directory with very many entries, listed in pages while others create and delete in it
+    /// Measure paginated listing of a large directory under concurrent changes
     Listing(ListingArgs),
-    /// Very many small files: rate, memory and disk as their number grows, a restart, a lost volume
+    /// Measure throughput, memory, disk use and recovery with many small files
     Many(ManyArgs),
-    /// Saves by rename, and what they cost a listing; a directory of changed files that is set back
+    /// Measure listing after many atomic saves, and restoring a large directory
     History(HistoryArgs),
-    /// A directory of very many files that is shared with some people, and taken back from one
+    /// Measure sharing a large directory and revoking access
     Sharing(SharingArgs),
-    /// Read latency in a group after thousands of membership changes, compared with a new group
+    /// Measure read latency in a group after many membership changes
     Groups(GroupsArgs),
-    /// How long clients stand still when the leading metadata member is killed, or restarted
+    /// Measure client stalls when the metadata leader is killed or restarted
     Failover(FailoverArgs),
-    /// How fast a lost storage node is made up for, and what clients notice of it
+    /// Measure repair throughput and client latency after losing a storage node
     Repair(RepairArgs),
 }
 
@@ -70,28 +70,28 @@ pub(crate) enum BenchCommand {
 pub(crate) struct BenchArgs {
     #[command(subcommand)]
     what: Option<BenchCommand>,
-    /// Where the cluster is made; it is removed afterwards. Default: the system's temporary folder
+    /// Where to create the temporary cluster [default: the system's temporary directory]
     #[arg(long, global = true)]
     dir: Option<PathBuf>,
-    /// How often everything is measured, each time on a cluster of its own
+    /// The number of runs, each on a new cluster
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     runs: u32,
-    /// Size of the large file, in MiB
-    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u32).range(16..=1_048_576))]
+    /// The size of the large file, in MiB or with a unit such as 2G
+    #[arg(long, default_value_t = 1024, value_parser = |text: &str| sizes::mebibytes_in(text, 16..=1_048_576))]
     large_mib: u32,
-    /// Number of operations on small files with 64 at a time; with 16 it is a quarter of them, alone a twentieth
+    /// The number of small-file operations at concurrency 64; a quarter run at 16 and a twentieth at 1
     #[arg(long, default_value_t = 4000, value_parser = clap::value_parser!(u32).range(64..=1_000_000))]
     operations: u32,
-    /// Number of files in the tree, of 1 to 64 KiB
+    /// The number of files (1 to 64 KiB each) in the directory tree
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     tree_files: u32,
-    /// Measure only work whose name begins like this, such as `put_large`; may be given several times
+    /// Run only workloads with this name prefix, such as `put_large`; can be repeated
     #[arg(long, value_name = "WORK")]
     only: Vec<String>,
-    /// Write the results to this file too, as JSON
+    /// Also write the results to this file as JSON
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
-    /// Measure nothing; compare two files that `--out` wrote
+    /// Compare two result files written by `--out`, without running a benchmark
     #[arg(long, num_args = 2, value_names = ["BEFORE", "AFTER"])]
     compare: Option<Vec<PathBuf>>,
 }
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
         Some(dir) => folder.tempdir_in(dir),
         None => folder.tempdir(),
     }
-    .context("cannot make a folder for the measurement")?;
+    .context("cannot create the benchmark directory")?;
     if let Some(what) = args.what {
         let mut cluster = start(&folder.path().join("cluster")).await?;
         let shown = measure_one(what, folder.path(), &mut cluster).await;
@@ -193,7 +193,7 @@ async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Tab
     let pattern = noise::pattern()?;
     let (mut table, mut ceilings) = (Table::default(), Ceilings::default());
     for run in 1..=args.runs {
-        output::remark(&format!("run {run} of {}: ceilings", args.runs));
+        output::remark(&format!("run {run} of {}: measuring hardware limits", args.runs));
         ceilings.add(ceilings::measure(folder).await?);
         let of_run = folder.join(format!("run-{run}"));
         let cluster_dir = of_run.join("cluster");
@@ -258,7 +258,8 @@ impl User {
             authority: Authority::PemFile(authority_file(&folder.join("cluster"))),
         };
         let mut password = [0; 16];
-        getrandom::fill(&mut password).context("the system gives no randomness")?;
+        getrandom::fill(&mut password)
+            .context("cannot get random bytes from the operating system")?;
         let password = hex::encode(password);
         let (folder, by) = (folder.to_owned(), ChunkRoute::Auto);
         let user = Self { folder, endpoint, name: "bench".parse()?, password, by };

@@ -70,13 +70,13 @@ use crate::ui::args::Global;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepairCommand {
-    /// What each node lacks, and how fast it comes
+    /// Show missing replicas and repair progress for each node
     Status,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// What was found damaged and waits for a new copy
+    /// Show corrupt chunks that are awaiting repair
     Status,
 }
 
@@ -98,53 +98,53 @@ pub(crate) enum QuotaCommand {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a user, print its recovery code, and log in
+    /// Create an account, print its recovery code and log in
     Register(Register),
-    /// Log in; the session lasts 12 hours and is kept in memory only
+    /// Log in for 12 hours; the session is kept in memory only
     Login(Login),
-    /// End the session
+    /// Log out
     Logout,
-    /// Your open sessions: list them, end some
+    /// List or revoke your sessions
     #[command(subcommand, name = "session")]
     Sessions(SessionCommand),
-    /// Change the password, and with --new-code the recovery code
+    /// Change your password, recovery code or keys
     Passwd(Passwd),
-    /// Set a new password with the recovery code, and get a new code
+    /// Reset your password with the recovery code
     ///
-    /// For who has lost the password. The old password and the old code are good for nothing afterwards;
-    /// files stay as they are. All sessions end that are open.
+    /// Prints a new recovery code and revokes all open sessions. The previous password and code stop working. Your
+    /// files are not affected.
     Recover(Recover),
-    /// Who is logged in, where, and until when
+    /// Show the current user, server and session expiry
     Whoami,
-    /// Store a file, a directory (-r), or standard input (-)
+    /// Upload files, directories or standard input
     #[command(visible_alias = "upload")]
     Put(Put),
-    /// Fetch a file, a directory (-r), or to standard output (-)
+    /// Download files or directories
     #[command(visible_alias = "download")]
     Get(Get),
-    /// Make one directory like another, local to remote or remote to local
+    /// Make a target directory match a source directory
     ///
-    /// First it says what it would do: `+` what the target lacks, `~` what differs, `-` what only the
-    /// target has (with --delete). With --yes it does it. Names are compared by kind, size, mode and time
-    /// of the last change. Deleted remote files can be brought back with `restore`.
+    /// One directory is local and the other remote. Without --yes, only previews the changes: `+` to add, `~` to
+    /// update and `-` to delete (with --delete). Entries are compared by type, size, mode and modification time.
+    /// Use `coffer restore` to recover deleted remote files.
     Sync(Sync),
-    /// Print a file
+    /// Write files to standard output
     Cat(Cat),
-    /// List a directory
-    #[command(alias = "list")]
+    /// List directory contents
     Ls(Ls),
-    /// Draw a directory and everything below it
+    /// Show a directory as a tree
     Tree(Tree),
-    /// Find names below a directory; names are searched on this machine, no server sees them
-    Find(Find),
-    /// Sum up sizes of current versions, directory by directory
-    Du(Du),
-    /// How much room the storage nodes have
-    Df,
-    /// What your own files use, and what they may use
+    /// Find files by name, type or size
     ///
-    /// Older versions count, and what was deleted until it is purged, which is when the retention that
-    /// administrators ordered is over.
+    /// The search runs on this machine. Servers never see names or patterns.
+    Find(Find),
+    /// Show directory sizes, counting current versions only
+    Du(Du),
+    /// Show used and free space on the servers
+    Df,
+    /// Show your usage and quota, or set quotas
+    ///
+    /// Usage includes previous versions, and deleted files until the retention period ends.
     #[command(disable_help_subcommand = true)]
     Quota {
         /// Show the usage and quota of this group instead; you must be a member
@@ -152,112 +152,124 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: Option<QuotaCommand>,
     },
-    /// Everything about one file or directory
+    /// Show the metadata of files or directories
     Stat(Stat),
-    /// Give a user or group access to a file or directory, with everything below it
+    /// Give a user or group access to a file or directory
     Share(Share),
     /// Revoke a user's access
     Unshare(Unshare),
-    /// Rotate the keys at and below a path; this protects later writes
+    /// Rotate the keys of a path to protect future writes
     RotateKeys(RotateKeys),
-    /// Who can open a path, and why; or what somebody can open
+    /// Show who can access a path, or what a user can access
     Access(Access),
-    /// List what others have shared with you, or you with others
+    /// List items shared with you or by you
     Shared(Shared),
-    /// The log of who did what
+    /// Query the audit log
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// Groups of users: what is shared with a group is there for whoever is in it
+    /// Create and manage groups of users
     #[command(subcommand)]
     Group(GroupCommand),
     /// Find clusters on the local network
     Discover,
-    /// Take part with this machine: give others what you have read, and be seen online
+    /// Stay online and serve cached chunks to other users
     ///
-    /// Runs until it is stopped, whenever you are logged in. Others get sealed chunks, and only of files that they may read.
-    /// deploy/systemd has a unit that starts it with your desktop.
+    /// Runs until stopped and is active while you are logged in. Other users receive only encrypted chunks, and
+    /// only of files they can read. To start it with your desktop, use the unit in deploy/systemd.
     Peer(Box<Peer>),
-    /// List who is online: your own machines, those of people who share with you, and those that everybody may see
+    /// List peers that are online
+    ///
+    /// Shows your own machines, those of users who share with you, and those visible to everyone.
     Peers(Peers),
-    /// Put a copy of a file or directory where everybody in the cluster can find and fetch it
+    /// Publish a copy of a file or directory to all users
     ///
-    /// Every server can read it as well. Before that, all names are shown that become visible.
+    /// Servers can also read published files. Lists the names that will become visible and asks for confirmation.
     Publish(Publish),
-    /// Take back what you have published
+    /// Remove a publication
     Unpublish(Unpublish),
-    /// Search what people have published
+    /// Search published files
     Search(Search),
-    /// Send somebody a text or a file
+    /// Send a message or files to a user or group
     Send(Send),
-    /// Show new messages, each once on all of your machines
-    Inbox(InboxArgs),
-    /// Fetch the files that others have sent you
-    Receive(Receive),
-    /// Show the key by which you know somebody, to compare it with what that person sees
-    Fingerprint(Fingerprint),
-    /// Make a directory
-    Mkdir(Mkdir),
-    /// Move or rename
-    Mv(Mv),
-    /// Copy; the copy is sealed anew
-    Cp(Cp),
-    /// Delete; every version is kept and `restore` brings it back, for as long as `trash` says
-    Rm(Rm),
-    /// Bring back anything that a path has held, or a whole directory as it was
+    /// Show new messages
     ///
-    /// `restore PATH` brings back what was deleted under a name, also a single file of a deleted directory; `--version` any
-    /// row of `versions`, and what is in its place goes to the trash. `restore --at yesterday DIRECTORY` sets everything below a
-    /// directory back: first it shows what that changes, and what others change meanwhile is left alone.
+    /// A message shown on one of your machines is marked as read on all of them.
+    Inbox(InboxArgs),
+    /// Download files that were sent to you
+    Receive(Receive),
+    /// Show a user's key fingerprint for verification
+    Fingerprint(Fingerprint),
+    /// Create directories
+    Mkdir(Mkdir),
+    /// Move or rename files and directories
+    Mv(Mv),
+    /// Copy files (re-encrypts the data)
+    Cp(Cp),
+    /// Move files or directories to the trash
+    ///
+    /// `coffer restore` recovers them, with all versions, until the time that `coffer trash` shows.
+    Rm(Rm),
+    /// Restore a deleted file, a version or a directory
+    ///
+    /// `restore PATH` recovers the item last deleted at PATH, including a single file from a deleted directory.
+    ///
+    /// `restore --version N PATH` recovers any version listed by `coffer versions`. Whatever it replaces moves to
+    /// the trash.
+    ///
+    /// `restore --at TIME DIRECTORY` rolls back a whole directory. It previews the changes first and skips files
+    /// that others modify during the restore.
     Restore(Restore),
-    /// List what was deleted below a path, and until when it is kept
+    /// List deleted items and when they will be purged
     Trash(Trash),
-    /// List all that a path has held, newest first, also before it was deleted or replaced
+    /// List the versions of a path, newest first
+    ///
+    /// Includes files that were deleted or replaced at this path.
     #[command(visible_alias = "history")]
     Versions(Versions),
-    /// The state of the cluster: what is wrong first, then room, copies, members and nodes
+    /// Show cluster health, capacity and servers
     Status,
-    /// Look at one thing after another, and say what is wrong and what to do about it
+    /// Run diagnostics and suggest fixes
     ///
-    /// From this machine's session and clock, and each gateway that --server names, to the cluster's disks. Ends with
-    /// 15 when something is wrong.
+    /// Checks the local session and clock, each gateway in --server, and the cluster. Exits with 15 if it finds a
+    /// problem.
     Doctor {
-        /// For a cron job: print only what is to be done, and end with 15 for a warning as well
+        /// Print only problems and warnings, and exit with 15 for either (for cron jobs)
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Read files back without writing them anywhere, and name those that are damaged
+    /// Verify that files can be read
     ///
-    /// Reads the present version of everything below the paths from the storage nodes. Ends with 14 if something cannot be
-    /// read.
+    /// Reads the current version of each file from the storage nodes, discards the data and lists damaged files.
+    /// Exits with 14 if any file cannot be read.
     Check(Check),
-    /// Copies that are missing
+    /// Show the progress of replica repair
     #[command(subcommand)]
     Repair(RepairCommand),
-    /// Reading everything back
+    /// Show the results of background integrity checks
     #[command(subcommand)]
     Scrub(ScrubCommand),
-    /// Versions of this program and of the cluster
+    /// Show the client and cluster versions
     Version,
-    /// Print what makes a shell complete commands and options
+    /// Print a shell completion script
     Completion {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Write manual pages, one for each command
+    /// Generate man pages
     Man {
-        /// Into this folder
+        /// The output directory
         dir: PathBuf,
     },
-    /// Storage nodes: take them in, drain them, take them out
+    /// Add, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Metadata members: take them in, replace them, take them out
+    /// Add, replace and remove metadata members
     #[command(subcommand)]
     Member(MemberCommand),
-    /// The layout: which storage nodes hold what
+    /// Show or change the placement of data on storage nodes
     #[command(subcommand)]
     Layout(LayoutCommand),
-    /// Administrators: who they are, and how they sign together
+    /// Manage administrators, proposals and the CA
     #[command(subcommand)]
     Admin(AdminCommand),
     /// Create a cluster and change its settings
@@ -275,20 +287,21 @@ pub(crate) enum Command {
     /// Same as `coffer cluster auto-replace`
     #[command(subcommand, hide = true)]
     Join(JoinCommand),
-    /// Prepare the volume of a new storage node or member, and print its id and key
+    /// Initialize a server volume and print its ID and key
     Volume {
-        /// What it is for
+        /// The server role that will use the volume
         #[arg(long)]
         role: VolumeRole,
-        /// The volume
+        /// The volume's directory
         dir: PathBuf,
     },
     /// Same as `coffer cluster init`, `renew-certs` and `add-machine`
     #[command(hide = true)]
     Found(FoundArgs),
-    /// Put a sealed file into a cluster, get it back, compare and remove it
+    /// Test a cluster by uploading and downloading a file
     ///
-    /// With an account of its own, which is made at the first time. Nothing is kept on this machine.
+    /// Uploads a file, downloads and compares it, then deletes it. Uses a dedicated account, created on first use,
+    /// and keeps no local state.
     #[command(name = "smoke-test", alias = "try")]
     Try(TryArgs),
     #[cfg(feature = "server")]
@@ -412,22 +425,22 @@ pub(crate) struct Cli {
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed for a reason not listed here
-  2  the command line is wrong
+  0  success
+  1  other error
+  2  invalid command line
   3  not found
   4  already exists
-  5  somebody else changed it in the meantime
-  6  not allowed
-  7  wrong password, or wrong recovery code
-  8  not logged in, or the session has expired
-  9  the cluster cannot be reached or is not ready
- 10  a server's answer does not verify: forged, incomplete or older than what was seen
- 11  a name or an argument is not valid
- 12  not a directory, is a directory, or the directory is not empty
- 13  this machine's disk, files or clock failed
- 14  some of many files failed; each was named
- 15  `doctor` found something wrong
- 16  signed, and nothing changed yet: other administrators have to sign as well
- 17  a server's configuration, or a file that it names, is wrong; each fault was named
- 18  a server's volume, or the folder of a key, is in use, damaged or another's";
+  5  conflict with a concurrent change
+  6  permission denied
+  7  wrong password or recovery code
+  8  not logged in, or session expired
+  9  cluster unreachable or not ready
+ 10  a server's response failed verification (forged, incomplete or stale)
+ 11  invalid name or argument
+ 12  not a directory, is a directory, or directory not empty
+ 13  local disk, file or clock error
+ 14  some files failed; each is listed
+ 15  `doctor` found a problem
+ 16  proposal signed but not applied; it needs more signatures or `admin submit`
+ 17  invalid server configuration, or an invalid file that it refers to
+ 18  a server volume or key directory is in use, corrupt or has the wrong identity";

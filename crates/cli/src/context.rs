@@ -58,15 +58,14 @@ impl Console {
             ClientError::NotLoggedIn => {
                 let place = self.file().map(|file| file.path().display().to_string());
                 let place = place.unwrap_or_default();
-                anyhow::Error::from(error).context(format!(
-                    "there is no session in {place}, which XDG_RUNTIME_DIR decides"
-                ))
+                anyhow::Error::from(error)
+                    .context(format!("no session found in {place} (set by XDG_RUNTIME_DIR)"))
             }
             error => error.into(),
         })?;
         let session = session.tolerant();
         session.can_save_marks().await.context(
-            "nothing was done, for this could not be remembered; set XDG_STATE_HOME to a folder that can be written",
+            "cannot save local state, so nothing was done; set XDG_STATE_HOME to a writable directory",
         )?;
         let done = with_figures(&session, work(&session).await).await;
         // What was seen is remembered also when the command failed.
@@ -81,7 +80,7 @@ impl Console {
         match saved {
             // What was to be done is done.
             Err(error @ ClientError::Local { .. }) => {
-                let text = "what the cluster has shown cannot be remembered for the next command";
+                let text = "warning: cannot save the verified cluster state for later commands";
                 output::remark(&format!("{text}: {}", output::chain(&error.into())));
                 Ok(())
             }
@@ -92,7 +91,7 @@ impl Console {
     /// The cluster that `--server` names, without a session.
     pub(crate) async fn engine(&self) -> Result<Engine> {
         let Some(server) = self.global.server.clone() else {
-            let what = "say where the cluster is: --server host:port, or $COFFER_SERVER";
+            let what = "no server specified; pass --server HOST:PORT or set COFFER_SERVER";
             return Err(ClientError::Invalid { what: what.to_owned() }.into());
         };
         let authority = match &self.global.ca {
@@ -171,8 +170,8 @@ pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<
 fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
     format!(
-        "{files} use {} of {allowed}, and with this it would be more; what is deleted counts until it is \
-         purged, {} later",
+        "{files} use {} of {allowed}, and this write would exceed the quota; deleted files count until they are \
+         purged, {} after deletion",
         bytes_text(usage.used_bytes),
         time_text(retention_ms)
     )

@@ -57,16 +57,16 @@ pub(crate) fn count(findings: &[Finding], level: Level) -> usize {
 pub(crate) fn members(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     if !status.members.iter().any(|member| member.leader) {
-        let fix = "start metadata members again until a majority runs";
+        let fix = "restart metadata members until a majority is running";
         found.push(Finding::problem(
-            "no metadata member leads; nothing can be read or changed",
+            "the metadata members have no leader; reads and writes are unavailable",
             fix,
         ));
     }
     for MemberStatus { id, address, .. } in status.members.iter().filter(|it| !it.reachable) {
         found.push(Finding::problem(
-            format!("metadata member {id} ({address}) is not reachable"),
-            "start its process again (`coffer metadata`), or look into its log",
+            format!("metadata member {id} ({address}) is unreachable"),
+            "restart it (`coffer metadata`) or check its log",
         ));
     }
     found
@@ -77,7 +77,10 @@ pub(crate) fn lag(status: &GetStatusResponse) -> Vec<Finding> {
     let slow = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
     let told = slow.map(|it| {
         let what = format!("metadata member {} is {} log entries behind", it.id, it.behind);
-        Finding::problem(what, "give it time; if the number grows, look at its disk and network")
+        Finding::problem(
+            what,
+            "wait for it to catch up; if the lag grows, check its disk and network",
+        )
     });
     told.collect()
 }
@@ -87,32 +90,33 @@ pub(crate) fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     let here = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
     if here < WRITE_QUORUM {
-        let what =
-            format!("{here} storage nodes take chunks, {WRITE_QUORUM} are needed; writes wait");
-        found.push(Finding::problem(what, "see below what each of the others needs"));
+        let what = format!(
+            "{here} storage nodes are writable, but {WRITE_QUORUM} are required; writes are blocked"
+        );
+        found.push(Finding::problem(what, "fix the storage nodes listed below"));
     }
     for NodeStatus { id, address, fault, reachable, other_log, .. } in &status.nodes {
         let at = if address.is_empty() { String::new() } else { format!(" ({address})") };
         if !reachable {
             found.push(Finding::problem(
-                format!("storage node {id}{at} does not report"),
-                "start its process again (`coffer storage`), or look into its log",
+                format!("storage node {id}{at} is unreachable"),
+                "restart it (`coffer storage`) or check its log",
             ));
         } else if !fault.is_empty() {
             found.push(Finding::problem(
-                format!("storage node {id}{at} takes no writes: {fault}"),
+                format!("storage node {id}{at} is read-only: {fault}"),
                 way_out(fault, status.retention_ms),
             ));
         }
         if *reachable && *other_log {
             found.push(Finding::problem(
                 format!(
-                    "storage node {id}{at} has followed a later or another state of the metadata members than they \
-                     have; it keeps all its chunks, and frees no space"
+                    "storage node {id}{at} has seen newer or different metadata than the members now have; it \
+                     keeps all its chunks and frees no space"
                 ),
-                "stop the members and start them with their newest volumes; if those are lost for good, go on like \
-                 this, or give up what only the lost state knew: stop one storage node after the other, and delete \
-                 its folder `index`",
+                "restart the members from their newest volumes. If those are lost, either continue as is, or \
+                 discard the data known only to the lost metadata: stop each storage node in turn and delete its \
+                 `index` directory",
             ));
         }
     }
@@ -124,15 +128,14 @@ pub(crate) fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
 fn way_out(fault: &str, retention_ms: u64) -> String {
     let tells = |words: &[&str]| words.iter().any(|word| fault.contains(word));
     if tells(&["restart"]) {
-        "look at its disk, then start it again".to_owned()
+        "check its disk, then restart it".to_owned()
     } else if tells(&["full", "capacity", "No space"]) {
-        format!("{}; it takes writes again by itself", way_to_room(retention_ms))
+        format!("{}; writes resume automatically", way_to_room(retention_ms))
     } else if tells(&["files"]) {
-        "it takes writes again by itself; if this comes back, raise the limit of its open files (`LimitNOFILE=`, \
-         `ulimit -n`)"
+        "writes resume automatically; if this recurs, raise its open file limit (`LimitNOFILE=`, `ulimit -n`)"
             .to_owned()
     } else {
-        "look into its log; it takes writes again by itself once the cause is gone".to_owned()
+        "check its log; writes resume automatically once the cause is fixed".to_owned()
     }
 }
 
@@ -207,21 +210,18 @@ pub(crate) fn headline(status: &GetStatusResponse) -> String {
     let unheard = unheard(status).len();
     let well = match layout(status) {
         _ if unheard > 0 => format!(
-            "nothing is known to be wrong; the metadata leader is new and has not heard {unheard} of {} storage \
-             nodes yet",
+            "no known problems; {unheard} of {} storage nodes have not reported to the new metadata leader yet",
             status.nodes.len()
         ),
-        Layout::Proven { .. } => {
-            "everything is well: every node has proven that it holds its share".to_owned()
+        Layout::Proven { .. } => "healthy: every node has verified its data".to_owned(),
+        Layout::Unknown => "healthy: the servers report no problems".to_owned(),
+        Layout::Moving { proven, nodes } => {
+            format!("no problems; rebalancing, {proven} of {nodes} nodes have verified their data")
         }
-        Layout::Unknown => "everything is well, as far as the servers tell".to_owned(),
-        Layout::Moving { proven, nodes } => format!(
-            "nothing is wrong; the layout is changing, {proven} of {nodes} nodes hold their new share"
-        ),
     };
     match warnings {
         0 => well,
-        _ => format!("{well}. But it will not stay so: {}", counted(0, warnings)),
+        _ => format!("{well}. Needs attention: {}", counted(0, warnings)),
     }
 }
 

@@ -280,7 +280,7 @@ fn disk(dir: &Path) -> Result<(f64, f64)> {
     let path = dir.join("disk");
     let block = vec![5; 4 * MIB];
     let began = Instant::now();
-    let mut file = File::create(&path).context("cannot write for the measurement")?;
+    let mut file = File::create(&path).context("cannot write the disk benchmark file")?;
     for _ in 0..WRITTEN_BYTES / block.len() {
         file.write_all(&block)?;
     }

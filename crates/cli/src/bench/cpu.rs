@@ -40,12 +40,12 @@ pub(super) fn since(
 
 fn seconds_of(pid: u32) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))
-        .with_context(|| format!("process {pid} is gone"))?;
+        .with_context(|| format!("process {pid} has exited"))?;
     // The second field is the program's name in parentheses, and may hold anything.
     let fields = text.rsplit(')').next().unwrap_or_default();
     let times: Vec<u64> =
         fields.split_whitespace().skip(11).take(2).filter_map(|it| it.parse().ok()).collect();
-    ensure!(times.len() == 2, "/proc/{pid}/stat is not as expected");
+    ensure!(times.len() == 2, "cannot parse /proc/{pid}/stat");
     #[allow(clippy::cast_precision_loss)]
     let seconds = times.iter().sum::<u64>() as f64 / clock_ticks_per_second() as f64;
     Ok(seconds)

@@ -32,10 +32,10 @@ const CONTENT: [u8; 512] = [7; 512];
 /// `coffer bench failover`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct FailoverArgs {
-    /// How often the leader is killed, and how often it is restarted in order
+    /// How many times to kill the leader, and how many times to restart it gracefully
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000))]
     times: u32,
-    /// Clients that work meanwhile, each with a connection of its own
+    /// The number of concurrent clients, each with its own connection
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(1..=256))]
     clients: u32,
 }
@@ -169,7 +169,7 @@ pub(super) async fn measure(
     }
     log.stop.store(true, Ordering::Relaxed);
     for client in clients {
-        client.await.context("a client stopped")??;
+        client.await.context("a client task failed")??;
     }
     let told = log.told();
     Ok(Measured { clients: args.clients, seen, done: told.done, failed: told.failed, quiet })
@@ -213,14 +213,17 @@ async fn leader(session: &Session, cluster: &Temporary) -> Result<String> {
             sleep(ASK_EVERY).await;
         }
     };
-    timeout(LED_WITHIN, asking).await.context("no member leads")
+    timeout(LED_WITHIN, asking).await.context("no leader was elected in time")
 }
 
 async fn start(name: &str, cluster: &mut Temporary) -> Result<()> {
     cluster.start_again(name)?;
     let health = cluster.founded.processes.iter().find(|process| process.name == name);
-    let health = health.and_then(|process| process.health).context("its health is served")?;
-    timeout(SERVES_WITHIN, until_ready(health)).await.context("it did not serve in time")?
+    let health =
+        health.and_then(|process| process.health).context("the server has no health address")?;
+    timeout(SERVES_WITHIN, until_ready(health))
+        .await
+        .context("the server did not become ready in time")?
 }
 
 impl Measured {
@@ -247,15 +250,16 @@ impl Measured {
 
     pub(super) fn text(&self) -> String {
         let mut text = format!(
-            "{} clients, {} calls answered, {} failed; the longest stall of any client, in seconds\n\
-             {:<28} {:>8} {:>8}\n{:<28} {:>8} {:>8.2}",
+            "{} clients, {} requests succeeded, {} failed; longest client stall, in seconds\n\
+             {:<28} {:>8} {:>8}\n\
+             {:<28} {:>8} {:>8.2}",
             self.clients,
             self.done,
             self.failed,
             "",
             "median",
             "longest",
-            "nothing happens",
+            "baseline",
             "",
             self.quiet.as_secs_f64()
         );

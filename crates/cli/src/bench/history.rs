@@ -26,13 +26,13 @@ const LISTINGS: usize = 9;
 /// `coffer bench history`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct HistoryArgs {
-    /// Saves by rename in the directory that is listed
+    /// The number of atomic saves (write, then rename) in the listed directory
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(64..=100_000_000))]
     saves: u64,
-    /// Names in that directory, and in the fresh one
+    /// The number of entries in that directory and in the baseline directory
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(64..=1_000_000))]
     names: u64,
-    /// Changed files in the directory that is set back
+    /// The number of modified files in the directory to restore
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(64..=500_000))]
     files: u64,
 }
@@ -75,7 +75,11 @@ pub(super) async fn measure(
             let began = Instant::now();
             let listed = lister.list(&directory, false).await?;
             times.push(began.elapsed().as_secs_f64() * 1000.0);
-            ensure!(listed.len() as u64 == args.names, "{} names in {directory}", listed.len());
+            ensure!(
+                listed.len() as u64 == args.names,
+                "unexpected entry count {} in {directory}",
+                listed.len()
+            );
         }
     }
 
@@ -85,13 +89,17 @@ pub(super) async fn measure(
     let directory = path("/bench/files")?;
     let then = session.status().await?.revision;
     fill(&session, args.files, named).await?;
-    output::remark("setting them back");
+    output::remark("restoring them");
     let began = Instant::now();
     let moment = Moment::Revision(then);
     let back =
         session.restore_tree(&directory, moment, SetBackMode::Apply, Arc::new(Silent)).await?;
     let set_back = began.elapsed();
-    ensure!((back.changed, back.failed) == (args.files, 0), "{} of them came back", back.changed);
+    ensure!(
+        (back.changed, back.failed) == (args.files, 0),
+        "only {} files were restored",
+        back.changed
+    );
     let median = |times: &[f64]| quantile(times, 0.5).unwrap_or_default();
     let (saved_ms, fresh_ms) = (median(&saved), median(&fresh));
     let audited = audited(cluster.dir())?;
@@ -129,7 +137,7 @@ pub(super) async fn fill(
         });
     }
     while let Some(made) = makers.join_next().await {
-        made.context("somebody who makes files stopped")??;
+        made.context("a writer task failed")??;
     }
     Ok(())
 }
@@ -152,7 +160,7 @@ async fn save(session: &Session, args: HistoryArgs) -> Result<()> {
         });
     }
     while let Some(saved) = editors.join_next().await {
-        saved.context("somebody who saves stopped")??;
+        saved.context("a writer task failed")??;
     }
     Ok(())
 }
@@ -174,9 +182,9 @@ impl Measured {
 
     pub(super) fn text(&self) -> String {
         format!(
-            "{} names after {} saves by rename are listed in {:.1} ms, as many fresh ones in {:.1} ms ({:.2} times)\n\
-             each save takes {} bytes on the disk of a member, with its log\n\
-             {} changed files were set back in {:.1} s\n\
+            "listing {} entries after {} atomic saves: {:.1} ms; baseline: {:.1} ms ({:.2} times)\n\
+             disk use per save and member, including the log: {} bytes\n\
+             restored {} modified files in {:.1} s\n\
              {}",
             self.args.names,
             self.args.saves,

@@ -31,10 +31,10 @@ const TOLD_EVERY: u64 = 100_000;
 /// `coffer bench listing`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct ListingArgs {
-    /// Number of entries
+    /// The number of entries
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     entries: u64,
-    /// Entries of one page
+    /// The number of entries per page
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1000))]
     page: u32,
 }
@@ -61,13 +61,13 @@ pub(super) async fn measure(
     let session = user.log_in("filler").await?;
     let directory = path("/bench/many")?;
     session.mkdir(&directory, false).await?;
-    output::remark(&format!("making {} entries", args.entries));
+    output::remark(&format!("creating {} entries", args.entries));
     let began = Instant::now();
     fill(&session, &directory, args.entries).await?;
     let fill = began.elapsed();
     let before = memory(cluster)?;
 
-    output::remark("listing them, while others create and delete");
+    output::remark("listing them during concurrent creates and deletes");
     let done = Arc::new(AtomicBool::new(false));
     let churners: Vec<_> = {
         let session = user.log_in("churner").await?;
@@ -89,7 +89,7 @@ pub(super) async fn measure(
     done.store(true, Ordering::Relaxed);
     let mut changes = 0;
     for churner in churners {
-        changes += churner.await.context("somebody who creates and deletes stopped")??;
+        changes += churner.await.context("a writer task failed")??;
     }
     let pages = pages?;
     let mut memory_by_name: BTreeMap<String, u64> = before.into_iter().collect();
@@ -132,7 +132,7 @@ async fn fill(session: &Session, directory: &RemotePath, entries: u64) -> Result
         });
     }
     while let Some(made) = makers.join_next().await {
-        made.context("somebody who makes entries stopped")??;
+        made.context("a writer task failed")??;
     }
     Ok(())
 }
@@ -160,11 +160,11 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
         for entry in page.items {
             // Others come and go.
             let Some(number) = entry.name.as_str().strip_prefix("entry-") else { continue };
-            let number: usize = number.parse().context("a name that nobody made")?;
+            let number: usize = number.parse().context("unexpected entry name")?;
             match seen.get_mut(number) {
                 Some(seen) if !*seen => *seen = true,
-                Some(_) => bail!("{} is on two pages", entry.name.as_str()),
-                None => bail!("{} was never made", entry.name.as_str()),
+                Some(_) => bail!("{} was listed twice", entry.name.as_str()),
+                None => bail!("{} was listed but never created", entry.name.as_str()),
             }
         }
         token = page.next;
@@ -173,7 +173,7 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
         }
     }
     let lacking = seen.iter().filter(|seen| !**seen).count();
-    ensure!(lacking == 0, "{lacking} of {} entries are on no page", args.entries);
+    ensure!(lacking == 0, "{lacking} of {} entries were not listed", args.entries);
     Ok(pages)
 }
 
@@ -205,7 +205,7 @@ impl Measured {
         let rate = |time: Duration| self.entries as f64 / time.as_secs_f64();
         let (fill, list) = (self.fill, self.list);
         let mut text = format!(
-            "{} entries made in {:.1} s ({:.0}/s), listed in {:.1} s ({:.0}/s) on {} pages, each once",
+            "{} entries created in {:.1} s ({:.0}/s), listed in {:.1} s ({:.0}/s) on {} pages, each once",
             self.entries,
             fill.as_secs_f64(),
             rate(fill),
@@ -214,7 +214,7 @@ impl Measured {
             self.pages
         );
         text += &format!(
-            "\n{} changes by others meanwhile; begun anew {} times\n\n{:<14} {:>12} {:>12}  MiB resident",
+            "\n{} concurrent changes; listing restarted {} times\n\n{:<14} {:>12} {:>12}  MiB resident",
             self.changes, self.begun_anew, "peak", "before", "at the end"
         );
         for (name, before, peak) in &self.memory {

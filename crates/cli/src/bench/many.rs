@@ -23,7 +23,7 @@ use crate::bench::table::quantile;
 use crate::bench::{User, path};
 use crate::provision::bootstrap::Role;
 use crate::server::dev::Temporary;
-use crate::ui::output;
+use crate::ui::{output, sizes};
 
 /// How often it is looked how far things have come.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -39,19 +39,19 @@ const MAKING_MEANWHILE: u64 = 4;
 /// `coffer bench many`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct ManyArgs {
-    /// Number of files
+    /// The number of files
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(10..=1_000_000_000))]
     files: u64,
-    /// Bytes of a file
-    #[arg(long, default_value_t = 4096, value_parser = clap::value_parser!(u32).range(0..=1 << 20))]
+    /// The size of each file, such as 4096 or 4K
+    #[arg(long, default_value_t = 4096, value_parser = |text: &str| sizes::bytes_in(text, 0..=1 << 20))]
     bytes: u32,
-    /// Files that are made at a time
+    /// The number of files to create concurrently
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u64).range(1..=4096))]
     in_flight: u64,
-    /// Files of one directory
+    /// The number of files per directory
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     per_directory: u64,
-    /// Neither restart a member nor take its volume away afterwards
+    /// Skip the member restart and volume loss measurements
     #[arg(long)]
     fill_only: bool,
 }
@@ -127,10 +127,10 @@ pub(super) async fn measure(
     }
     let follower = follower(&session, cluster).await?.0;
     for (signal, name) in [(Signal::TERM, "SIGTERM"), (Signal::KILL, "SIGKILL")] {
-        output::remark(&format!("{name} to {follower}, and it is started again"));
+        output::remark(&format!("sending {name} to {follower} and restarting it"));
         measured.restarts.push(restart(&follower, signal, name, cluster).await?);
     }
-    output::remark(&format!("{follower} loses its volume"));
+    output::remark(&format!("deleting the volume of {follower}"));
     measured.install = Some(install(args, folder, &session, cluster).await?);
     Ok(measured)
 }
@@ -182,7 +182,8 @@ impl Work {
             if number >= files {
                 break;
             }
-            getrandom::fill(&mut content).context("the system gives no randomness")?;
+            getrandom::fill(&mut content)
+                .context("cannot get random bytes from the operating system")?;
             let file = path(&format!("{}/file-{number}", self.directory(number)))?;
             let began = Instant::now();
             self.session.put_bytes(&content, &file, &PutOptions::standard()).await?;
@@ -217,7 +218,7 @@ fn processes(cluster: &Temporary) -> Result<BTreeMap<String, Process>> {
 /// Makes all files, and looks at every part of them.
 async fn fill(work: &Arc<Work>, cluster: &Temporary) -> Result<Vec<Part>> {
     let files = work.args.files;
-    output::remark(&format!("making {files} files of {} bytes", work.args.bytes));
+    output::remark(&format!("creating {files} files of {} bytes", work.args.bytes));
     work.prepare(files).await?;
     let mut makers = JoinSet::new();
     for _ in 0..work.args.in_flight {
@@ -226,7 +227,7 @@ async fn fill(work: &Arc<Work>, cluster: &Temporary) -> Result<Vec<Part>> {
     let (mut parts, mut since, mut before) = (Vec::new(), Instant::now(), 0);
     while parts.len() < usize::try_from(PARTS)? {
         while let Some(ended) = makers.try_join_next() {
-            ended.context("somebody who makes files stopped")??;
+            ended.context("a writer task failed")??;
         }
         let due = files * (parts.len() as u64 + 1) / PARTS;
         let made = work.made();
@@ -263,7 +264,7 @@ async fn follower(session: &Session, cluster: &Temporary) -> Result<(String, Str
         let mut members = status.members.iter().filter(|member| member.leader == leads);
         let id = members.next().map(|member| member.id.clone());
         let process = cluster.founded.processes.iter().find(|it| Some(&it.id) == id.as_ref());
-        process.map(|process| process.name.clone()).context("no member leads")
+        process.map(|process| process.name.clone()).context("the cluster has no leader")
     };
     Ok((named(false)?, named(true)?))
 }
@@ -275,13 +276,16 @@ async fn restart(
     cluster: &mut Temporary,
 ) -> Result<Restart> {
     let health = cluster.founded.processes.iter().find(|process| process.name == member);
-    let health = health.and_then(|process| process.health).context("its health is served")?;
+    let health =
+        health.and_then(|process| process.health).context("the server has no health address")?;
     let began = Instant::now();
     cluster.end(member, signal).await?;
     let ended_after = began.elapsed();
     let began = Instant::now();
     cluster.start_again(member)?;
-    timeout(SERVES_WITHIN, until_ready(health)).await.context("it did not serve in time")??;
+    timeout(SERVES_WITHIN, until_ready(health))
+        .await
+        .context("the server did not become ready in time")??;
     let served_after = began.elapsed();
     Ok(Restart { member: member.to_owned(), signal: name, ended_after, served_after })
 }
@@ -310,10 +314,12 @@ async fn install(
     }
     let (began, mut joined) = (Instant::now(), None);
     let process = cluster.founded.processes.iter().find(|process| process.name == member);
-    let id = process.map(|process| process.id.clone()).context("it is listed")?;
+    let id = process
+        .map(|process| process.id.clone())
+        .context("the member is not in the cluster directory")?;
     let installed_after = loop {
         sleep(LOOK_EVERY).await;
-        ensure!(began.elapsed() < INSTALLED_WITHIN, "{member} did not come back");
+        ensure!(began.elapsed() < INSTALLED_WITHIN, "{member} did not rejoin in time");
         let Ok(status) = session.status().await else { continue };
         let Some(found) = status.members.iter().find(|found| found.id == id) else { continue };
         let since = *joined.get_or_insert_with(Instant::now);
@@ -323,7 +329,7 @@ async fn install(
     };
     work.stop.store(true, Ordering::Relaxed);
     while let Some(ended) = makers.join_next().await {
-        ended.context("somebody who makes files stopped")??;
+        ended.context("a writer task failed")??;
     }
     let latencies = work.latencies_ms();
     Ok(Install {
@@ -342,19 +348,19 @@ async fn install(
 
 fn pid(cluster: &Temporary, name: &str) -> Result<u32> {
     let found = cluster.processes().into_iter().find(|(found, _)| found == name);
-    Ok(found.with_context(|| format!("{name} does not run"))?.1)
+    Ok(found.with_context(|| format!("{name} is not running"))?.1)
 }
 
 /// Lets who has lost a volume in again, as an administrator would.
 pub(super) async fn set_policy(folder: &Path, cluster: &Temporary) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command
-        .args(["join", "policy", "--silent", "5s", "--dir"])
+        .args(["cluster", "auto-replace", "--after", "5s", "--dir"])
         .arg(cluster.dir())
         .env("XDG_STATE_HOME", folder.join("operator"))
         .stdin(Stdio::null())
         .stdout(Stdio::null());
-    ensure!(command.status().await?.success(), "the policy could not be set");
+    ensure!(command.status().await?.success(), "cannot enable automatic replacement");
     Ok(())
 }
 
@@ -442,8 +448,8 @@ impl Measured {
         let each = |role| self.disk_bytes_per_file(role).unwrap_or_default();
         let mut text: String = self.parts.iter().map(|part| part.text() + "\n").collect();
         text += &format!(
-            "the last part at {:.0} % of the rate of the first\n\
-             disk for each file: {:.0} bytes of each member, {:.0} of each storage node\n\
+            "final rate: {:.0}% of the initial rate\n\
+             disk use per file: {:.0} bytes per member, {:.0} per storage node\n\
              {}",
             self.steadiness().unwrap_or_default() * 100.0,
             each(Role::Metadata),
@@ -477,7 +483,7 @@ impl Restart {
 
     fn text(&self) -> String {
         format!(
-            "\n{} to {}: gone after {:.2} s, started again it serves after {:.2} s",
+            "\n{} to {}: exited after {:.2} s, ready {:.2} s after restart",
             self.signal,
             self.member,
             seconds(self.ended_after),
@@ -501,9 +507,9 @@ impl Install {
 
     fn text(&self) -> String {
         format!(
-            "\n{} on an empty volume: let in after {:.1} s, has everything and counts {:.1} s later, {} MiB \
-             on disk\npeak while it came: {} MiB of {} that sent it, {} MiB of {}\n\
-             {} files were made meanwhile, p99 {:.1} ms, the longest {:.0} ms",
+            "\n{} on an empty volume: admitted after {:.1} s, caught up and voting {:.1} s later, {} MiB on disk\n\
+             peak memory during the transfer: {} MiB on sender {}, {} MiB on {}\n\
+             {} files created concurrently, p99 {:.1} ms, max {:.0} ms",
             self.member,
             seconds(self.joined_after),
             seconds(self.installed_after),

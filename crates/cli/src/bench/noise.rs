@@ -12,7 +12,7 @@ const PATTERN_BYTES: usize = 16 * MIB;
 
 pub(super) fn pattern() -> Result<Arc<[u8]>> {
     let mut pattern = vec![0; PATTERN_BYTES];
-    getrandom::fill(&mut pattern).context("the system gives no randomness")?;
+    getrandom::fill(&mut pattern).context("cannot get random bytes from the operating system")?;
     Ok(pattern.into())
 }
 

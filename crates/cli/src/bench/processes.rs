@@ -28,9 +28,12 @@ pub(super) struct Resident {
 
 pub(super) fn resident(pid: u32) -> Result<Resident> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status"))
-        .with_context(|| format!("process {pid} is gone"))?;
+        .with_context(|| format!("process {pid} has exited"))?;
     let bytes = |key: &str| -> Result<u64> {
-        let line = text.lines().find_map(|line| line.strip_prefix(key)).context("no such line")?;
+        let line = text
+            .lines()
+            .find_map(|line| line.strip_prefix(key))
+            .context("missing field in the process status")?;
         Ok(line.trim().trim_end_matches("kB").trim().parse::<u64>()? * 1024)
     };
     Ok(Resident { now: bytes("VmRSS:")?, peak: bytes("VmHWM:")? })

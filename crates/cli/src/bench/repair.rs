@@ -20,7 +20,7 @@ use super::noise::{self, Noise};
 use super::table::quantile;
 use super::{MIB, SMALL_BYTES, User, path};
 use crate::server::dev::Temporary;
-use crate::ui::output;
+use crate::ui::{output, sizes};
 
 /// The node that is lost.
 const LOST: &str = "storage-3";
@@ -38,10 +38,10 @@ const DONE_WITHIN: Duration = Duration::from_secs(3600);
 /// `coffer bench repair`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct RepairArgs {
-    /// Data to repair, in MiB
-    #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u32).range(64..=1_048_576))]
+    /// The amount of data to repair, in MiB or with a unit such as 2G
+    #[arg(long, default_value_t = 2048, value_parser = |text: &str| sizes::mebibytes_in(text, 64..=1_048_576))]
     mib: u32,
-    /// Clients that work meanwhile; each creates or reads a small file twenty times a second
+    /// The number of concurrent clients; each creates or reads 20 small files per second
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u32).range(0..=256))]
     clients: u32,
 }
@@ -119,17 +119,17 @@ pub(super) async fn measure(
     sleep(QUIET).await;
     let before = foreground.take();
 
-    output::remark(&format!("{LOST} loses its volume"));
+    output::remark(&format!("deleting the volume of {LOST}"));
     let lost = Instant::now();
     let (bytes, took) = replace(cluster, &session).await?;
     let until_green = lost.elapsed();
     let during = foreground.take();
     foreground.stop.store(true, Ordering::Relaxed);
     for client in clients {
-        client.await.context("a client stopped")??;
+        client.await.context("a client task failed")??;
     }
     let failed = foreground.failed.load(Ordering::Relaxed);
-    ensure!(failed == 0, "{failed} operations of clients failed");
+    ensure!(failed == 0, "{failed} client operations failed");
     Ok(Measured { bytes, took, until_green, ceiling: ceilings.of("repair"), before, during })
 }
 
@@ -160,7 +160,7 @@ async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Dur
     let began = Instant::now();
     let (mut first, mut told) = (None, 0);
     loop {
-        ensure!(began.elapsed() < DONE_WITHIN, "it is not complete after an hour");
+        ensure!(began.elapsed() < DONE_WITHIN, "repair did not finish within an hour");
         if let Some(node) = node(session, &new).await? {
             if node.used_bytes > 0 && first.is_none() {
                 first = Some((Instant::now(), node.used_bytes));
@@ -175,7 +175,7 @@ async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Dur
             if quarter > told {
                 told = quarter;
                 output::remark(&format!(
-                    "{} of {} MiB are back",
+                    "{} of {} MiB repaired",
                     node.used_bytes >> 20,
                     full >> 20
                 ));
@@ -218,8 +218,8 @@ impl Measured {
             format!(", {:.0} % of {ceiling:.0} ({what})", self.rate() / ceiling * 100.0)
         });
         format!(
-            "{} MiB came back at {:.0} MiB/s{ceiling}; everything was whole {:.1} s after the loss\n\
-             clients waited {:.1} ms (p50), {:.1} ms (p99) before, {:.1} ms, {:.1} ms meanwhile",
+            "repaired {} MiB at {:.0} MiB/s{ceiling}; healthy {:.1} s after the loss\n\
+             client latency: {:.1} ms (p50), {:.1} ms (p99) before; {:.1} ms, {:.1} ms during repair",
             self.bytes >> 20,
             self.rate(),
             self.until_green.as_secs_f64(),

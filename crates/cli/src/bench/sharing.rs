@@ -18,10 +18,10 @@ use crate::ui::output;
 /// `coffer bench sharing`
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(crate) struct SharingArgs {
-    /// Files in the directory
+    /// The number of files in the directory
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(64..=10_000_000))]
     files: u64,
-    /// With how many people it is shared
+    /// The number of users to share it with
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u32).range(1..=1000))]
     people: u32,
 }
@@ -51,12 +51,12 @@ pub(super) async fn measure(
         engine.register(&name, &user.password, &AccountOptions::standard()).await?;
         people.push(name);
     }
-    output::remark(&format!("making {} files", args.files));
+    output::remark(&format!("creating {} files", args.files));
     let directory = path("/bench/team")?;
     session.mkdir(&directory, false).await?;
     fill(&session, args.files, |number| format!("/bench/team/{number}")).await?;
 
-    output::remark(&format!("sharing them with {} people", args.people));
+    output::remark(&format!("sharing them with {} users", args.people));
     let began = Instant::now();
     for user in &people {
         let (user, role, until) = (user.clone(), Role::Writer, None);
@@ -70,7 +70,7 @@ pub(super) async fn measure(
     let began = Instant::now();
     session.change_access(&directory, &AccessChange::Take { user: leaves }).await?;
     let taken_back = began.elapsed();
-    ensure!(one.stat(&file).await.is_err(), "who was taken off the list is still answered");
+    ensure!(one.stat(&file).await.is_err(), "the revoked user still has access");
     let began = Instant::now();
     session.put_bytes(b"afterwards", &file, &PutOptions::standard()).await?;
     Ok(Measured { args, shared, taken_back, next_write: began.elapsed() })
@@ -89,9 +89,9 @@ impl Measured {
 
     pub(super) fn text(&self) -> String {
         format!(
-            "a directory of {} files was shared with {} people in {:.2} s\n\
-             one of them was taken off the list in {:.2} s, and refused from then on\n\
-             the next change of a file took {:.0} ms, keys included",
+            "shared a directory of {} files with {} users in {:.2} s\n\
+             revoked one user in {:.2} s\n\
+             the next write took {:.0} ms, including key rotation",
             self.args.files,
             self.args.people,
             self.shared.as_secs_f64(),

@@ -228,8 +228,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Written>> {
     struct File {
         results: Vec<Written>,
     }
-    let file: File =
-        serde_json::from_str(text).context("these are no results of `coffer bench`")?;
+    let file: File = serde_json::from_str(text).context("not a `coffer bench` result file")?;
     Ok(file.results)
 }
 
@@ -247,7 +246,7 @@ pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
     );
     for old in before {
         let Some(new) = after.iter().find(|new| new.work == old.work) else {
-            text += &format!("\n{:<18} is only in the first", old.work);
+            text += &format!("\n{:<18} is only in the first file", old.work);
             continue;
         };
         let cpu = |row: &Written| row.cpu().map(|(cpu, _)| cpu);
@@ -266,7 +265,7 @@ pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
         );
     }
     for new in after.iter().filter(|new| before.iter().all(|old| old.work != new.work)) {
-        text += &format!("\n{:<18} is only in the second", new.work);
+        text += &format!("\n{:<18} is only in the second file", new.work);
     }
     text
 }

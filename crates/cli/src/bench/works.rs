@@ -255,7 +255,11 @@ impl Works<'_> {
             let list = async {
                 let began = Instant::now();
                 let entries = session.list(&directory, false).await?;
-                ensure!(entries.len() == LISTED as usize, "{} entries are listed", entries.len());
+                ensure!(
+                    entries.len() == LISTED as usize,
+                    "unexpected entry count {}",
+                    entries.len()
+                );
                 Ok(vec![milliseconds(began.elapsed())])
             };
             let entries = Counted { unit: "names/s", ..Counted::operations(work) };
@@ -330,7 +334,7 @@ where
         });
     }
     while let Some(ended) = workers.join_next().await {
-        ended.context("a worker stopped")??;
+        ended.context("a worker task failed")??;
     }
     let latencies = std::mem::take(&mut *latencies.lock().unwrap_or_else(PoisonError::into_inner));
     Ok(latencies)
@@ -342,7 +346,7 @@ async fn read_whole(session: &Session, file: &RemotePath, bytes: usize) -> Resul
     while let Some(piece) = reader.next().await? {
         found += piece.len();
     }
-    ensure!(found == bytes, "{found} bytes came back of {bytes}");
+    ensure!(found == bytes, "downloaded {found} of {bytes} bytes");
     Ok(())
 }
 
@@ -358,7 +362,7 @@ async fn create_small(session: Session, name: String) -> Result<()> {
 
 async fn read_small(session: Session, name: String) -> Result<()> {
     let content = session.read_range(&small_file(&name)?, None, 0, SMALL_BYTES as u64).await?;
-    ensure!(content.len() == SMALL_BYTES, "{} bytes came back", content.len());
+    ensure!(content.len() == SMALL_BYTES, "unexpected file size: {} bytes", content.len());
     Ok(())
 }
 

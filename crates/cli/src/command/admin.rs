@@ -53,7 +53,7 @@ pub(crate) use orders::{OrderCommand, invite, milliseconds, order};
 /// Which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct DirArgs {
-    /// The folder of the cluster, as `coffer dev` or `coffer found` made it: it says where the cluster is
+    /// The cluster directory from `coffer cluster init` or `coffer dev`; supplies the server address
     #[arg(long, value_name = "DIR", env = "COFFER_DEV_DIR")]
     dir: Option<PathBuf>,
 }
@@ -61,11 +61,11 @@ pub(crate) struct DirArgs {
 /// Who signs, and for which cluster.
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
-    /// The folder of the cluster, as `coffer dev` or `coffer found` made it: it says where the cluster is and
-    /// has its first administrator's key
+    /// The cluster directory from `coffer cluster init` or `coffer dev`; supplies the server address and the first
+    /// administrator's key
     #[arg(long, value_name = "DIR", env = "COFFER_DEV_DIR")]
     pub(crate) dir: Option<PathBuf>,
-    /// The folder with the administrator's key
+    /// The directory that contains the administrator key
     #[arg(long = "admin-key", alias = "admin", value_name = "DIR", env = "COFFER_ADMIN")]
     admin: Option<PathBuf>,
 }
@@ -75,10 +75,9 @@ pub(crate) struct KeyArgs {
 pub(crate) struct AdminArgs {
     #[command(flatten)]
     pub(crate) key: KeyArgs,
-    /// Only sign, and write the proposal to this file instead of submitting it
+    /// Write the signed proposal to this file instead of submitting it
     ///
-    /// Without this a proposal that other administrators have to sign as well is written into the current
-    /// folder, and named.
+    /// By default, a proposal that needs more signatures is written to the current directory.
     #[arg(long = "proposal", alias = "sign-to", value_name = "FILE")]
     sign_to: Option<PathBuf>,
 }
@@ -105,9 +104,10 @@ pub(crate) fn volume(global: &Global, role: VolumeRole, dir: &Path) -> Result<()
         }
     };
     let key = hex::encode(key.as_bytes());
-    let peer = ProcessIdentity::recorded(dir).context("the volume has an identity")?.to_string();
+    let peer =
+        ProcessIdentity::recorded(dir).context("cannot read the volume's identity")?.to_string();
     let text = format!(
-        "id           {id}\npublic key   {key}\ncertificate  {peer}  (the URI its certificate has to name)"
+        "id           {id}\npublic key   {key}\ncertificate  {peer}  (the URI that its certificate must contain)"
     );
     show(global, &json!({ "id": id, "public_key": key, "certificate_uri": peer }), &text);
     Ok(())
@@ -148,21 +148,24 @@ impl<'a> Operator<'a> {
         let dir = canonical(args.dir)?;
         let Some(secret) = args.admin.or_else(|| dir.as_ref().map(|dir| dir.join("secret"))) else {
             bail!(
-                "this needs the administrator's key: --dir with the folder of the cluster, or --admin with the \
-                 key's folder"
+                "an administrator key is required; pass --dir with the cluster directory or --admin-key with the \
+                 key directory"
             );
         };
         // Whoever names the folder of a whole cluster means the key in it.
         let within = secret.join("secret");
         let secret = if within.join("identity").exists() { within } else { secret };
         if !secret.join("identity").exists() {
-            bail!("{} has no administrator's key", secret.display());
+            bail!("no administrator key in {}; check --admin-key or --dir", secret.display());
         }
         let key = ProcessIdentity::read_key(&secret, ADMINISTRATOR)?;
         let endpoint = endpoint(global, dir.as_deref())?;
         let cluster = Administration::connect(&endpoint, &state).await?;
         if !cluster.descriptor().administrators.contains(&key.public_key()) {
-            bail!("{} has a key that is no administrator's of this cluster", secret.display());
+            bail!(
+                "the key in {} is not an administrator key of this cluster; see `coffer admin list`",
+                secret.display()
+            );
         }
         let is_over_machines = dir.as_ref().is_some_and(|dir| Record::is_in(dir));
         let (dir, machines) = if is_over_machines { (None, dir) } else { (dir, None) };
@@ -207,8 +210,10 @@ impl<'a> Operator<'a> {
         let mut found: Vec<String> = ids.filter(|id| id.starts_with(&wanted)).collect();
         match (found.pop(), found.len()) {
             (Some(id), 0) => Ok(id),
-            (Some(_), _) => bail!("{text} is the beginning of several ids; give more of it"),
-            (None, _) => bail!("the descriptor names nothing that begins with {text}"),
+            (Some(_), _) => bail!("ID {text} is ambiguous; enter more digits"),
+            (None, _) => {
+                bail!("no server matches {text}; see `coffer node list` or `coffer member list`")
+            }
         }
     }
 
@@ -245,7 +250,7 @@ impl<'a> Operator<'a> {
         if self.global.json {
             output::json(&words::signatures_json(&review, &file));
         } else {
-            output::remark(&format!("the signed proposal is in {}", file.display()));
+            output::remark(&format!("signed proposal written to {}", file.display()));
         }
         Err(waits(&review, file).into())
     }
@@ -254,8 +259,8 @@ impl<'a> Operator<'a> {
     fn make(&self, role: Role) -> Result<bootstrap::Made> {
         let Some(dir) = &self.dir else {
             bail!(
-                "say which one: a machine whose folder `coffer found --add` has made, with --dir, or --id and \
-                 --public-key, as `coffer volume` prints them"
+                "no server specified; pass a machine from `coffer cluster add-machine` with --dir, or the --id \
+                 and --public-key printed by `coffer volume`"
             );
         };
         bootstrap::make(dir, role)
@@ -264,7 +269,9 @@ impl<'a> Operator<'a> {
     /// What `coffer found --add` has made for the machine of this name.
     fn added(&self, machine: &str) -> Result<Added> {
         let Some(dir) = &self.machines else {
-            bail!("{machine} is sought in the folder that `coffer found` made: name it with --dir");
+            bail!(
+                "cannot look up machine {machine}; pass --dir with the directory from `coffer cluster init`"
+            );
         };
         Ok(Record::load(dir)?.added(machine)?.clone())
     }
@@ -281,12 +288,13 @@ pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Aff
     for group in groups_without_admin {
         output::remark(&format!(
             "warning: group {group} has no active admin, so members cannot be added or removed. To appoint one, \
-             `coffer order resume` the user and have them run `coffer group add {group} USER --admin`"
+             `coffer user resume` the user and have them run `coffer group add {group} USER --admin`"
         ));
     }
     if !shared_by.is_empty() {
         output::remark(&format!(
-            "these users and groups have shared files with them: {}; `coffer access --user NAME` shows each of them which",
+            "these users and groups have shared files with them: {}; each can list the files with `coffer access \
+             --user NAME`",
             shared_by.join(", ")
         ));
     }
@@ -350,7 +358,7 @@ fn canonical(dir: Option<PathBuf>) -> Result<Option<PathBuf>> {
 
 fn public_key_of(text: &str) -> Result<PublicKey> {
     let bytes = hex::decode(text).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
-    Ok(PublicKey::from_bytes(bytes.context("a public key has 64 hexadecimal digits")?))
+    Ok(PublicKey::from_bytes(bytes.context("invalid public key: expected 64 hexadecimal digits")?))
 }
 
 pub(crate) fn show(global: &Global, value: &serde_json::Value, text: &str) {

@@ -19,6 +19,6 @@ pub(crate) fn completion(shell: clap_complete::Shell) {
 pub(crate) fn man_pages(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     clap_mangen::generate_to(command_line(), dir)
-        .with_context(|| format!("cannot write into {}", dir.display()))?;
+        .with_context(|| format!("cannot write to {}", dir.display()))?;
     Ok(())
 }

@@ -12,21 +12,21 @@ use crate::ui::args::Global;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServerCommand {
-    /// Measure a cluster of processes on this machine, beside what the machine could do at best
+    /// Benchmark a temporary cluster on this machine
     Bench(BenchArgs),
-    /// Run a whole cluster on this machine
+    /// Run a local cluster for development and testing
     Dev(DevArgs),
-    /// Make the secrets of a new cluster that founds itself, where there are none
+    /// Generate the secrets for a self-bootstrapping cluster
     ///
-    /// In Kubernetes it runs in a pod, before a cluster is installed. What is there is never changed.
+    /// In Kubernetes, this runs in a pod before the cluster is installed. Existing secrets are never changed.
     ClusterSecrets(ClusterSecretsArgs),
-    /// Server role: the authority, which issues certificates and founds the cluster
+    /// Run the certificate and bootstrap authority
     Authority(AuthorityArgs),
-    /// Server role: a metadata member
+    /// Run a metadata member
     Metadata(RoleArgs),
-    /// Server role: a storage node
+    /// Run a storage node
     Storage(RoleArgs),
-    /// Server role: a gateway
+    /// Run a gateway
     Gateway(RoleArgs),
 }
 

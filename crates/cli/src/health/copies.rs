@@ -15,13 +15,13 @@ const REPORTED_WITHIN_MS: u64 = 4000;
 /// Which copies are not there.
 pub(crate) fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     let fix = match source(status) {
-        Source::Others => "it fetches them by itself; `coffer repair status` shows how far it is",
+        Source::Others => "repair is automatic; follow it with `coffer repair status`",
         Source::Silent => {
-            "it fetches them by itself from nodes that do not report now: start those again"
+            "restart the unreachable nodes that hold the other replicas; repair is then automatic"
         }
         Source::Doubtful => {
-            "`coffer repair status` shows whether they come. If none does for some minutes, no node has a good copy \
-             left: `coffer check PATH` names their owners the files, which have to be put again"
+            "watch `coffer repair status`. If there is no progress for several minutes, no intact replica \
+             remains: owners can find the affected files with `coffer check PATH` and must upload them again"
         }
     };
     let mut found = Vec::new();
@@ -30,16 +30,16 @@ pub(crate) fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     {
         let more = if status.nodes.len() > usize::from(REPLICAS) { " or more" } else { "" };
         found.push(Finding::problem(
-            format!("{lost} chunks{more} are lost: no storage node has a good copy of them any more"),
-            "`coffer check PATH` names their owners the damaged files, which have to be put again from elsewhere; \
-             `coffer audit log --action lose_chunk --admin FOLDER` shows whose they are",
+            format!("{lost} chunks{more} are lost: no storage node has an intact replica"),
+            "find the owners with `coffer audit log --action lose_chunk --admin-key DIR`; they can list the \
+             damaged files with `coffer check PATH` and must upload them again",
         ));
     }
     for node in status.nodes.iter().filter(|node| node.missing_chunks > node.lost_chunks) {
         let (id, missing) = (&node.id, node.missing_chunks - node.lost_chunks);
         let what = match node.quarantined_chunks.min(missing) {
-            0 => format!("storage node {id} lacks {missing} chunks"),
-            bad => format!("storage node {id} lacks {missing} chunks, {bad} of them found damaged"),
+            0 => format!("storage node {id} is missing {missing} chunks"),
+            bad => format!("storage node {id} is missing {missing} chunks, {bad} of them corrupt"),
         };
         found.push(Finding::problem(what, fix));
     }

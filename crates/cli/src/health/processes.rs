@@ -77,7 +77,7 @@ pub(crate) fn processes(status: &GetStatusResponse) -> Vec<Process> {
         .filter_map(|node| Some(Process::new(Role::Node, &node.address, &node.id, node.process?)));
     // It does not say where it is; whoever asked it knows.
     let gateway =
-        status.gateway.iter().map(|told| Process::new(Role::Gateway, "", "that was asked", *told));
+        status.gateway.iter().map(|told| Process::new(Role::Gateway, "", "in use", *told));
     members.chain(nodes).chain(gateway).collect()
 }
 
@@ -116,19 +116,18 @@ pub(crate) fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
     }
     let told = endings.into_iter().map(|Ending { end_ms, level, is_renewed, names }| {
         let when = match end_ms.checked_sub(now_ms) {
-            Some(left_ms) if left_ms > 0 => format!("ends in {}", span_text(left_ms)),
-            _ => format!("has ended {} ago", span_text(now_ms - end_ms)),
+            Some(left_ms) if left_ms > 0 => format!("expires in {}", span_text(left_ms)),
+            _ => format!("expired {} ago", span_text(now_ms - end_ms)),
         };
         let what = format!(
-            "the certificate of {} {when} ({}); without a good one it is shut out of the cluster",
+            "the certificate of {} {when} ({}); a server cannot connect to the cluster without a valid certificate",
             listed(&names),
             output::log_time_text(end_ms)
         );
         let fix = if is_renewed {
-            "it should have been renewed by itself: the logs of the process, and of the authority or cert-manager, \
-             say why it was not"
+            "automatic renewal failed; check the logs of the server and of the authority or cert-manager"
         } else {
-            "make new ones with `coffer found --renew`, and copy them to the machines; see docs/status.md"
+            "run `coffer cluster renew-certs` and copy the new certificates to the machines"
         };
         Finding { level, what, fix: fix.to_owned() }
     });
@@ -183,7 +182,11 @@ pub(crate) fn clocks(processes: &[Process]) -> Vec<Finding> {
 pub(crate) fn clock_finding(what: String, ahead_ms: i64) -> Finding {
     let is_shut_out = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
     let level = if is_shut_out { Level::Problem } else { Level::Warning };
-    Finding { level, what, fix: "set it right on that machine: `timedatectl set-ntp true`".into() }
+    Finding {
+        level,
+        what,
+        fix: "synchronize that machine's clock: `timedatectl set-ntp true`".into(),
+    }
 }
 
 pub(crate) fn ahead_text(ahead_ms: i64) -> String {

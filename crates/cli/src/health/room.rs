@@ -72,7 +72,7 @@ pub(crate) fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> 
         let least = of.iter().map(|it| it.status.volume_free_bytes).min().unwrap_or(0);
         let size = of.first().map_or(0, |it| it.status.volume_size_bytes);
         let what = format!(
-            "the volume of {} has {} left, {} % of {}",
+            "the volume of {} has {} free, {}% of {}",
             listed(&names),
             size_text(least),
             percent(least, size).unwrap_or(0),
@@ -82,10 +82,11 @@ pub(crate) fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> 
         let fix = if is(Role::Node) {
             way_to_room(retention_ms)
         } else if is(Role::Leader) || is(Role::Member) {
-            "enlarge it, or remove what else is on it: a member without room stops. Deleted files give it none back"
+            "enlarge the volume or remove unrelated data from it; a member stops when its volume is full, and \
+             deleting files in Coffer frees no space there"
                 .to_owned()
         } else {
-            "enlarge it, or remove old logs: without room the audit log is not written".to_owned()
+            "enlarge the volume or remove old logs; the audit log cannot be written to a full volume".to_owned()
         };
         Finding { level, what, fix }
     });
@@ -121,12 +122,12 @@ pub(crate) fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
             _ => continue,
         };
         let what = format!(
-            "storage node {id} has used {} % of the {} that it offers",
+            "storage node {id} has used {}% of its {} capacity",
             100 - free_percent,
             size_text(*capacity_bytes)
         );
         let fix =
-            format!("give it more `capacity`, or {}", ways_without_volume(status.retention_ms));
+            format!("increase its `capacity`, or {}", ways_without_volume(status.retention_ms));
         found.push(Finding { level, what, fix });
     }
     found
@@ -142,7 +143,7 @@ fn ways_without_volume(retention_ms: u64) -> String {
         0 => "later".to_owned(),
         _ => format!("{} later", span_text(retention_ms)),
     };
-    format!("add a storage node (`coffer node add`), or delete files, which gives room {when}")
+    format!("add a storage node (`coffer node add`), or delete files, which frees space {when}")
 }
 
 #[cfg(test)]

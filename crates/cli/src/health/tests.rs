@@ -95,24 +95,24 @@ fn what_is_wrong_is_said_in_plain_words() {
             },
             &[],
         ),
-        (|it| it.members[0].leader = false, &[(Problem, "no metadata member leads", "majority")]),
+        (|it| it.members[0].leader = false, &[(Problem, "have no leader", "majority")]),
         (
             |it| it.members[1].reachable = false,
-            &[(Problem, "metadata member 2 (m2:1) is not reachable", "`coffer metadata`")],
+            &[(Problem, "metadata member 2 (m2:1) is unreachable", "`coffer metadata`")],
         ),
         (|it| it.members[1].behind = 20_000, &[(Problem, "20000 log entries behind", "")]),
         (
             |it| it.nodes[0].reachable = false,
-            &[(Problem, "storage node 1 (n1:1) does not report", "`coffer storage`")],
+            &[(Problem, "storage node 1 (n1:1) is unreachable", "`coffer storage`")],
         ),
         (
             |it| it.nodes[0].other_log = true,
-            &[(Problem, "node 1 (n1:1) has followed a later or another", "newest volumes")],
+            &[(Problem, "node 1 (n1:1) has seen newer or different metadata", "newest volumes")],
         ),
         (
             |it| it.nodes.iter_mut().take(2).for_each(|node| node.reachable = false),
             &[
-                (Problem, "1 storage nodes take chunks", "below"),
+                (Problem, "1 storage nodes are writable", "below"),
                 (Problem, "node 1", ""),
                 (Problem, "node 2", ""),
             ],
@@ -130,10 +130,10 @@ fn only_a_node_that_needs_it_is_to_be_started_again() {
         ("this storage node's disk is full", "enlarge its volume", false),
         ("this storage node's capacity is used up", "delete files", false),
         ("this storage node cannot open any more files for now", "LimitNOFILE", false),
-        ("something new", "by itself", false),
+        ("something new", "resume automatically", false),
         (
             "this storage node's disk failed and it takes no writes until it is restarted: Input/output error",
-            "start it again",
+            "restart it",
             true,
         ),
     ];
@@ -154,7 +154,7 @@ fn only_a_node_that_needs_it_is_to_be_started_again() {
 fn green_only_when_every_node_has_proven_its_share() {
     let mut status = well();
     assert_eq!(layout(&status), Layout::Proven { nodes: 3 });
-    assert!(headline(&status).starts_with("everything is well"));
+    assert!(headline(&status).starts_with("healthy"));
     status.nodes[1].proven_layout = 1;
     assert_eq!(layout(&status), Layout::Moving { proven: 2, nodes: 3 });
     assert!(headline(&status).contains("2 of 3 nodes"));
@@ -170,14 +170,14 @@ fn green_only_when_every_node_has_proven_its_share() {
     assert_eq!(headline(&status), "1 problem");
 }
 
-/// Goal: a warning shows, and what looks for "everything is well" still finds it.
+/// Goal: a warning shows, and what looks for "healthy" still finds it.
 #[test]
 fn a_warning_is_no_problem_yet() {
     let mut status = well_and_telling();
     let process = status.nodes[0].process.as_mut().unwrap();
     process.volume_free_bytes = 10 << 30;
     let told = headline(&status);
-    assert!(told.starts_with("everything is well: ") && told.ends_with("1 warning"), "{told}");
+    assert!(told.starts_with("healthy: ") && told.ends_with("1 warning"), "{told}");
     status.nodes[1].reachable = false;
     assert_eq!(headline(&status), "1 problem, 1 warning");
 }
@@ -200,10 +200,10 @@ fn a_node_that_a_new_leader_has_not_heard_is_neither_there_nor_lost() {
     assert_eq!(findings(&status), []);
     let told = headline(&status);
     assert!(
-        !told.contains("well") && told.contains("has not heard 1 of 3 storage nodes"),
+        !told.contains("healthy") && told.contains("1 of 3 storage nodes have not reported"),
         "{told}"
     );
     status.members.iter_mut().for_each(|member| member.process = None);
     assert!(unheard(&status).is_empty());
-    assert!(headline(&status).starts_with("everything is well"));
+    assert!(headline(&status).starts_with("healthy"));
 }

@@ -116,7 +116,7 @@ pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
     }
     if dir.join(MACHINES_FILE).exists() {
         bail!(
-            "{} is of a cluster over several machines (`coffer found`); choose another folder with --dir",
+            "{} contains a cluster from `coffer cluster init`; choose another directory with --dir",
             dir.display()
         );
     }
@@ -128,9 +128,13 @@ pub(crate) fn load(dir: &Path) -> Result<Founded> {
     let path = dir.join(CLUSTER_FILE);
     let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
     let founded: Founded =
-        serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))?;
+        serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))?;
     if founded.version != VERSION {
-        bail!("{} has version {}, this program knows {VERSION}", path.display(), founded.version);
+        bail!(
+            "{} has format version {}, but this release supports version {VERSION}",
+            path.display(),
+            founded.version
+        );
     }
     Ok(founded)
 }
@@ -157,7 +161,7 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
         .find(|name| {
             founded.processes.iter().all(|it| it.name != *name) && !dir.join(name).exists()
         })
-        .context("there are too many processes")?;
+        .context("too many servers")?;
     let (id, key) = match role {
         Role::Metadata => {
             let (id, key) = init_member(&data_dir(dir, &name))?;
@@ -167,7 +171,7 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
             let (id, key) = init_node(&data_dir(dir, &name))?;
             (id.to_string(), key)
         }
-        Role::Gateway => bail!("a gateway needs no place in the descriptor"),
+        Role::Gateway => bail!("gateways are not listed in the descriptor"),
     };
     let inside = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
     let (first, second, third) = (reserve(inside)?, reserve(inside)?, reserve(inside)?);
@@ -266,7 +270,7 @@ fn made_in(dir: &Path) -> Result<Vec<Process>> {
         match std::fs::read(&path) {
             Ok(text) => {
                 let process: Process = serde_json::from_slice(&text)
-                    .with_context(|| format!("{} is damaged", path.display()))?;
+                    .with_context(|| format!("{} is corrupt", path.display()))?;
                 made.push(process);
             }
             Err(error)
@@ -298,7 +302,7 @@ pub(crate) fn authority_file(dir: &Path) -> PathBuf {
 /// A gateway has no volume: its id is made up.
 pub(crate) fn new_gateway() -> Result<ProcessId> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id).context("the system gives no randomness")?;
+    getrandom::fill(&mut id).context("cannot get random bytes from the operating system")?;
     Ok(ProcessId::new("gateway", id)?)
 }
 

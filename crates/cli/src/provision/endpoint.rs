@@ -19,7 +19,7 @@ pub(crate) fn endpoint(global: &Global, dir: Option<&Path>) -> Result<Endpoint> 
         authority = Some(bootstrap::authority_file(dir));
     }
     let Some(server) = server else {
-        bail!("say where the cluster is: --server host:port, or $COFFER_SERVER");
+        bail!("no server specified; pass --server HOST:PORT or set COFFER_SERVER");
     };
     let authority = authority.map_or(Authority::Pinned, Authority::PemFile);
     Ok(Endpoint { server, server_name: global.server_name.clone(), authority })

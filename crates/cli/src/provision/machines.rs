@@ -185,11 +185,11 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
     };
     if !fits(name) || RESERVED.contains(&name) || name.len() > 63 {
         return Err(format!(
-            "{name:?} cannot name a machine's folder: letters, digits, - and _ can"
+            "invalid or reserved machine name {name:?}; use up to 63 letters, digits, - and _"
         ));
     }
     if !fits(host) && host.parse::<Ipv6Addr>().is_err() {
-        return Err(format!("{host:?} is neither a host name nor an IP address"));
+        return Err(format!("{host:?} is not a valid host name or IP address"));
     }
     Ok(Machine { name: name.to_owned(), host: host.to_owned() })
 }
@@ -240,7 +240,7 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
     for (number, machine) in args.machines.iter().enumerate() {
         let home = dir.join(&machine.name);
         for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
-            let name = file.file_name().context("it has a name")?;
+            let name = file.file_name().context("the path has no file name")?;
             write_atomically(&home.join(name), &std::fs::read(&file)?, PRIVATE_FILE)?;
         }
         let mut roles = vec![Role::Storage, Role::Gateway];
@@ -286,17 +286,23 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
 
 fn check(args: &FoundArgs) -> Result<()> {
     let count = args.machines.len();
+    ensure!(count >= 2, "a cluster needs at least two machines; use `coffer dev` to run on one");
     ensure!(
-        count >= 2,
-        "one machine is too few: content is always kept on two (`coffer dev` runs on one)"
+        count <= MACHINES_MAX,
+        "too many machines: {count} given, at most {MACHINES_MAX} allowed"
     );
-    ensure!(count <= MACHINES_MAX, "{count} machines are too many: {MACHINES_MAX} at most");
     let names: BTreeSet<_> = args.machines.iter().map(|machine| &machine.name).collect();
     let hosts: BTreeSet<_> = args.machines.iter().map(|machine| &machine.host).collect();
-    ensure!(names.len() == count && hosts.len() == count, "two machines have one name or host");
+    ensure!(
+        names.len() == count && hosts.len() == count,
+        "each machine needs a unique name and host"
+    );
     let taken = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
     if taken || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
-        bail!("{} has a cluster already; choose another folder with --dir", args.dir.display());
+        bail!(
+            "{} already contains a cluster; choose another directory with --dir",
+            args.dir.display()
+        );
     }
     Ok(())
 }
@@ -306,20 +312,21 @@ fn next_steps(args: &FoundArgs, record: &Record) -> String {
     let with: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
     let mut text = format!(
         "cluster {cluster}\n\n\
-         Copy {dir}/<machine> to each machine, then remove it here: copied again later it would lose what the \
-         machine has by then. Run there, in that folder:\n  \
+         Copy {dir}/<machine> to each machine, then delete the local copy: copying it again would overwrite the \
+         machine's data.\n\
+         On each machine, run in that directory:\n  \
          coffer metadata --config metadata/config.toml     on {}\n  \
          coffer storage --config storage/config.toml\n  \
          coffer gateway --config gateway/config.toml\n\n\
-         Then, from anywhere that has {dir}/ca.pem:\n  \
+         Then, on any computer that has {dir}/ca.pem:\n  \
          export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
          coffer status\n\n\
-         Keep {dir}/secret to yourself: it is the administrator's key and the authority's. No server needs it.",
+         Back up {dir}/secret and keep it private: it contains the administrator and CA keys. No server needs it.",
         with.join(", "),
         record.gateways.join(","),
     );
     if args.machines.len() < MEMBERS {
-        text += "\n\nWith two machines neither may be lost; with three any one may.";
+        text += "\n\nA two-machine cluster needs both machines. Use three to tolerate a failure.";
     }
     text
 }

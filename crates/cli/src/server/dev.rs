@@ -29,6 +29,7 @@ use crate::provision::bootstrap::{
 };
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
 use crate::ui::logging::LogArgs;
+use crate::ui::sizes;
 
 /// How long a new cluster may take until it serves.
 const READY_WITHIN: Duration = Duration::from_secs(60);
@@ -40,21 +41,19 @@ const END_WITHIN: Duration = Duration::from_secs(60);
 /// `coffer dev`
 #[derive(Debug, clap::Args)]
 pub(crate) struct DevArgs {
-    /// Where the cluster keeps everything
+    /// The directory for the cluster's data, configuration and logs
     #[arg(long, default_value = "coffer-dev")]
     dir: PathBuf,
-    /// Where clients connect; port 0 picks a free one. Counts when the cluster is made, later the
-    /// cluster keeps its address
+    /// The gateway address; port 0 picks a free port. Applies only when the cluster is created
     #[arg(long, default_value = "127.0.0.1:7420")]
     listen: SocketAddr,
-    /// Give each part a process of its own, which can be killed and traced by itself; they end with
-    /// this one
+    /// Run each server as a child process, so that it can be killed or traced separately
     #[arg(long)]
     processes: bool,
-    /// Seconds after which a part that ended is started again; 0 leaves it
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(0..=3600))]
+    /// Restart a stopped server after this delay, in seconds or with a unit such as 1m; 0 disables restarts
+    #[arg(long, default_value_t = 3, value_parser = |text: &str| sizes::seconds_in(text, 0..=3600))]
     restart_after: u64,
-    /// Write what Prometheus and Grafana need to show the cluster into its folder, and print the two commands
+    /// Generate Prometheus and Grafana configuration and print the commands to start them
     #[arg(long)]
     monitor: bool,
     #[command(flatten)]
@@ -107,7 +106,7 @@ pub(crate) async fn run(args: DevArgs) -> Result<()> {
     let running = watch(&starter, running, args.restart_after, renew_at, &shutdown).await?;
     println!("stopping");
     stop_all(running).await;
-    println!("stopped; `coffer dev --dir {}` starts it again with everything", args.dir.display());
+    println!("stopped; your data is kept. Restart with `coffer dev --dir {}`", args.dir.display());
     Ok(())
 }
 
@@ -119,7 +118,8 @@ fn lock(dir: &Path) -> Result<File> {
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => bail!(
-            "another `coffer dev` already runs in {}: use its cluster, stop it with Ctrl-C, or choose another folder with --dir",
+            "another `coffer dev` is already running in {}; use that cluster, stop it with Ctrl-C, or choose \
+             another directory with --dir",
             dir.display()
         ),
         Err(TryLockError::Error(error)) => {
@@ -165,17 +165,18 @@ impl Temporary {
     /// Sends one process a signal that ends it, and waits until it is gone.
     pub(crate) async fn end(&mut self, name: &str, signal: Signal) -> Result<()> {
         let at = self.running.iter().position(|it| it.process.name == name);
-        let mut ending = self.running.swap_remove(at.with_context(|| format!("no {name} runs"))?);
+        let mut ending =
+            self.running.swap_remove(at.with_context(|| format!("{name} is not running"))?);
         ending.signal(signal);
         let ended = tokio::time::timeout(END_WITHIN, ending.ended()).await;
-        ended.map(drop).with_context(|| format!("{name} did not end"))
+        ended.map(drop).with_context(|| format!("{name} did not exit"))
     }
 
     /// Starts one process that has ended; on an empty volume it asks for its place, as the policy says.
     pub(crate) fn start_again(&mut self, name: &str) -> Result<()> {
         let listed = load(&self.starter.dir)?.processes;
         let process = listed.iter().find(|process| process.name == name);
-        let process = process.with_context(|| format!("there is no {name}"))?;
+        let process = process.with_context(|| format!("unknown server {name}"))?;
         self.running.push(self.starter.start(process)?);
         self.founded = load(&self.starter.dir)?;
         Ok(())
@@ -254,7 +255,7 @@ async fn wait_until_ready(
             let log = log_of(dir, name);
             let tail = std::fs::read_to_string(&log).unwrap_or_default();
             let last = tail.lines().last().unwrap_or("its log is empty").to_owned();
-            bail!("{name} did not start ({how}): {last}\nits log is {}", log.display());
+            bail!("{name} did not start ({how}): {last}\nsee {}", log.display());
         }
         let answer =
             ClusterServiceClient::new(channel.clone()).get_status(GetStatusRequest {}).await;
@@ -272,7 +273,7 @@ async fn wait_until_ready(
         };
         if began.elapsed() > READY_WITHIN {
             bail!(
-                "the cluster does not serve after {} s: {told}; the logs are in {}",
+                "the cluster is not ready after {} s: {told}; see the logs in {}",
                 READY_WITHIN.as_secs(),
                 dir.display()
             );
@@ -288,7 +289,7 @@ fn announce(dir: &Path, founded: &Founded, took: Duration, monitoring: Option<[S
     println!("ready after {:.1} s", took.as_secs_f64());
     println!("  address      {gateway}");
     println!("  certificate  {}", authority.display());
-    println!("  logs         {}/<part>/log", dir.display());
+    println!("  logs         {}/<server>/log", dir.display());
     println!();
     println!("try this in another terminal:");
     println!("  export COFFER_SERVER={gateway} COFFER_CA={}", authority.display());
@@ -296,7 +297,7 @@ fn announce(dir: &Path, founded: &Founded, took: Duration, monitoring: Option<[S
     println!("  coffer put README.md /alice/README.md");
     println!();
     if let Some([prometheus, grafana]) = monitoring {
-        println!("to watch it, each in a terminal of its own:");
+        println!("to monitor it, run each command in its own terminal:");
         println!("  {prometheus}");
         println!("  {grafana}");
         println!("then open http://127.0.0.1:3000/d/coffer-overview (admin, admin)");
@@ -332,7 +333,7 @@ async fn watch(
                 // `coffer node` and `coffer member` change the list.
                 let listed = load(&starter.dir)?.processes;
                 for process in listed.iter().filter(|process| !known.contains(&process.name)) {
-                    println!("{} is new", process.name);
+                    println!("{} added", process.name);
                     alive.push(Watched::new(starter.start(process)?, gone.clone()));
                 }
                 known.extend(listed.iter().map(|process| process.name.clone()));
@@ -343,14 +344,14 @@ async fn watch(
                 alive = kept;
                 let mut stopping = Vec::new();
                 for watched in taken_out {
-                    println!("{} is taken out", watched.process.name);
+                    println!("{} removed", watched.process.name);
                     stopping.extend(watched.release().await);
                 }
                 stop_all(stopping).await;
                 continue;
             }
         };
-        println!("{} is gone: {how}", process.name);
+        println!("{} exited: {how}", process.name);
         alive.retain(|watched| watched.process.name != process.name);
         if restart_after > 0 {
             tokio::select! {
@@ -359,7 +360,7 @@ async fn watch(
             }
             let listed = load(&starter.dir)?.processes;
             if listed.iter().any(|listed| listed.name == process.name) {
-                println!("{} is started again", process.name);
+                println!("restarting {}", process.name);
                 alive.push(Watched::new(starter.start(&process)?, gone.clone()));
             }
         }

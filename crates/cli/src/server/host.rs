@@ -6,7 +6,7 @@ pub(crate) fn processor_is_good_enough() -> anyhow::Result<()> {
     #[cfg(target_arch = "x86_64")]
     anyhow::ensure!(
         is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
-        "this program needs a processor with SSE 4.2 and PCLMULQDQ: run it on another machine"
+        "this CPU lacks SSE 4.2 or PCLMULQDQ, which coffer requires; use another machine"
     );
     Ok(())
 }

@@ -20,11 +20,11 @@ pub(crate) const DIE_WITH_PARENT: &str = "COFFER_DIE_WITH_PARENT";
 /// Arguments of every server role.
 #[derive(Debug, clap::Args)]
 pub(crate) struct RoleArgs {
-    /// The configuration file; its values can also be set from the environment
+    /// The configuration file; environment variables override its values
     #[arg(long)]
     config: Option<PathBuf>,
-    /// Apply to the authority that this file names for certificates and for a place in the cluster, and wait for it
-    /// where there is nothing to begin with
+    /// Enrol with the authority configured in this file to obtain certificates and join the cluster; waits for the
+    /// authority on first start
     #[arg(long, value_name = "FILE")]
     enrol: Option<PathBuf>,
     #[command(flatten)]
@@ -34,7 +34,7 @@ pub(crate) struct RoleArgs {
 /// Arguments of the authority.
 #[derive(Debug, clap::Args)]
 pub(crate) struct AuthorityArgs {
-    /// The configuration file; its values can also be set from the environment
+    /// The configuration file; environment variables override its values
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -171,11 +171,11 @@ pub(crate) async fn authority(args: AuthorityArgs) -> Result<()> {
 fn end_with_parent() -> Result<()> {
     let Ok(parent) = std::env::var(DIE_WITH_PARENT) else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::TERM))
-        .context("cannot ask to end with the parent process")?;
+        .context("cannot set the parent death signal")?;
     // It may have ended before we asked.
     let alive = getppid().map(Pid::as_raw_nonzero).map(|pid| pid.to_string());
     if alive.as_deref() != Some(parent.as_str()) {
-        anyhow::bail!("the parent process {parent} is gone");
+        anyhow::bail!("the parent process {parent} has exited");
     }
     Ok(())
 }

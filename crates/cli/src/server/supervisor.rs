@@ -40,7 +40,7 @@ pub(crate) enum Kind {
 impl Kind {
     /// Each as a process that runs the present program.
     pub(crate) fn processes() -> Result<Self> {
-        let binary = std::env::current_exe().context("cannot find this program's own file")?;
+        let binary = std::env::current_exe().context("cannot locate the coffer executable")?;
         Ok(Self::Processes(binary))
     }
 }
@@ -134,7 +134,7 @@ impl Starter {
             let outcome = runtime.block_on(async {
                 let outcome = tokio::spawn(server.run(stopping)).await;
                 telemetry.stop().await;
-                outcome.unwrap_or_else(|panic| Err(anyhow!("it broke: {panic}")))
+                outcome.unwrap_or_else(|panic| Err(anyhow!("panicked: {panic}")))
             });
             if let Err(error) = &outcome {
                 tracing::error!("{}", output::chain(error));
@@ -167,9 +167,9 @@ impl Running {
                 Some(how) => how.clone(),
                 None => {
                     let told = match ended.await {
-                        Ok(Ok(())) => "it stopped".to_owned(),
+                        Ok(Ok(())) => "stopped".to_owned(),
                         Ok(Err(error)) => output::chain(&error),
-                        Err(_) => "it broke".to_owned(),
+                        Err(_) => "panicked".to_owned(),
                     };
                     how.insert(told).clone()
                 }
@@ -180,7 +180,7 @@ impl Running {
     fn ask_to_stop(&self) {
         match &self.body {
             Body::Process(_) => self.signal(Signal::TERM),
-            Body::Threads { shutdown, .. } => shutdown.request("the cluster stops"),
+            Body::Threads { shutdown, .. } => shutdown.request("the cluster is stopping"),
         }
     }
 

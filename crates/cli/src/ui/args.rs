@@ -3,24 +3,22 @@
 use std::path::PathBuf;
 
 use clap::Args;
-
-use crate::ui::sizes;
+use coffer_service::config::units;
 
 /// Options of every command.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Global options")]
 pub(crate) struct Global {
-    /// Where the cluster is, host:port of a gateway; or several with commas between, of which any one that
-    /// answers is used. Needed at login; later the session knows it
+    /// The gateway address, or a comma-separated list for failover. Needed only to log in
     #[arg(long, global = true, env = "COFFER_SERVER", value_name = "HOST:PORT", value_parser = addresses)]
     pub(crate) server: Option<String>,
-    /// The certificate authority to trust at first contact, PEM. Later the pinned cluster counts
+    /// The CA certificate (PEM) to trust on first connection; the cluster is pinned afterwards
     #[arg(long, global = true, env = "COFFER_CA", value_name = "FILE")]
     pub(crate) ca: Option<PathBuf>,
-    /// The name the server's certificate must carry, if it is not the host of --server
+    /// The name to expect in the server's certificate [default: the host of --server]
     #[arg(long, global = true, env = "COFFER_SERVER_NAME", value_name = "NAME")]
     pub(crate) server_name: Option<String>,
-    /// A name for this login, where several are open at once
+    /// The session name, for keeping several logins at once
     #[arg(
         long,
         global = true,
@@ -29,7 +27,7 @@ pub(crate) struct Global {
         default_value = "default"
     )]
     pub(crate) session: String,
-    /// By which way sealed chunks go
+    /// The route for file data
     #[arg(
         id = "chunk_path",
         long = "route",
@@ -41,13 +39,13 @@ pub(crate) struct Global {
         default_value_t = PathArg::Auto
     )]
     pub(crate) path: PathArg,
-    /// Store or fetch no more than so much a second, such as 500K or 2M; 0 is no limit
+    /// Limit uploads and downloads to this rate per second, such as 500K or 1.5M; 0 is unlimited
     #[arg(long, global = true, env = "COFFER_BWLIMIT", value_name = "SIZE", value_parser = bandwidth)]
     pub(crate) bwlimit: Option<u64>,
-    /// Print JSON for programs
+    /// Print machine-readable JSON
     #[arg(long, global = true)]
     pub(crate) json: bool,
-    /// Print the id of the trace, and in the end by which way chunks went
+    /// Print the trace ID and transfer statistics
     #[arg(short, long, global = true)]
     pub(crate) verbose: bool,
 }
@@ -71,7 +69,7 @@ fn addresses(text: &str) -> Result<String, String> {
     let all: Vec<&str> = text.split(',').filter(|part| !part.trim().is_empty()).collect();
     if let Some(wrong) = all.iter().find(|part| part.trim().contains(char::is_whitespace)) {
         return Err(format!(
-            "{wrong} is no address; expected host:port, with commas between several"
+            "invalid address '{wrong}': expected host:port, or a comma-separated list"
         ));
     }
     Ok(all.into_iter().map(address).collect::<Vec<_>>().join(","))
@@ -83,19 +81,18 @@ fn bandwidth(text: &str) -> Result<u64, String> {
     match size.parse::<u64>() {
         Ok(1..) => Err(format!("add a unit, as in {size}K or {size}M")),
         _ if size.is_empty() => Ok(0),
-        _ => sizes::bytes(size)
-            .map_err(|_| "write a whole number with K, M or G, such as 1500K".to_owned()),
+        _ => units::size(size).map_err(|error| error.to_string()),
     }
 }
 
 /// By which way chunks go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum PathArg {
-    /// Straight to the storage nodes where they are within reach, else through the gateway
+    /// Connect directly to reachable storage nodes, otherwise use the gateway
     Auto,
-    /// Through the gateway only
+    /// Always use the gateway
     Gateway,
-    /// Straight to the storage nodes only
+    /// Always connect directly to storage nodes
     Direct,
 }
 
@@ -112,7 +109,7 @@ impl From<PathArg> for coffer_client::ChunkRoute {
 /// Where a password comes from. It never comes from an argument.
 #[derive(Debug, Args)]
 pub(crate) struct PasswordArgs {
-    /// Read the password from the first line of a file. Else $COFFER_PASSWORD, else a prompt
+    /// Read the password from the first line of a file [default: $COFFER_PASSWORD, or a prompt]
     #[arg(long, value_name = "FILE")]
     pub(crate) password_file: Option<PathBuf>,
 }
@@ -127,7 +124,8 @@ mod tests {
             assert_eq!(bandwidth(typed), Ok(expected), "{typed}");
         }
         assert!(bandwidth("500").is_err_and(|why| why.contains("500K")));
-        assert!(bandwidth("1.5M").is_err_and(|why| why.contains("whole number")));
+        assert_eq!(bandwidth("1.5M"), Ok(3 << 19));
+        assert!(bandwidth("fast").is_err_and(|why| why.contains("invalid size")));
     }
 
     #[test]

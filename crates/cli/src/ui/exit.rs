@@ -114,7 +114,7 @@ struct Unverified;
 
 /// `doctor` found something.
 #[derive(Debug, thiserror::Error)]
-#[error("something is wrong; it is named above")]
+#[error("diagnostics found issues; they are listed above")]
 pub(crate) struct Unwell;
 
 /// Signed, and not carried out: it needs other administrators, or was only to be signed.

@@ -8,11 +8,10 @@ const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// What is logged, and where traces go.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct LogArgs {
-    /// Which log lines are written, as for `RUST_LOG`
+    /// The log filter, in `RUST_LOG` syntax
     #[arg(long, env = "COFFER_LOG", default_value = "info")]
     pub(crate) log: String,
-    /// Send traces and logs to the collector at this address, by OTLP over gRPC, such as
-    /// `http://127.0.0.1:4317`
+    /// Export traces and logs to this OTLP/gRPC collector, such as `http://127.0.0.1:4317`
     #[arg(long, value_name = "URL", env = ENDPOINT)]
     otlp: Option<String>,
 }
@@ -41,10 +40,7 @@ impl LogArgs {
     /// Tells of it, once something can be logged.
     pub(crate) fn warn_of_left_out(&self) {
         if let Some(endpoint) = self.left_out() {
-            tracing::warn!(
-                endpoint,
-                "{ENDPOINT} is left out, and nothing is exported: expected http://host:port"
-            );
+            tracing::warn!(endpoint, "ignoring {ENDPOINT}: expected http://host:port");
         }
     }
 }

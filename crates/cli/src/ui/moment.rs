@@ -2,13 +2,14 @@
 
 use coffer_client::{ClientError, Moment, Session};
 use coffer_model::time::LogTime;
+use coffer_service::config::units;
 use jiff::civil::{Date, DateTime, Time};
 use jiff::{Span, Timestamp, ToSpan, Unit, Zoned};
 
 /// `--at`
 #[derive(Debug, clap::Args)]
 pub(crate) struct At {
-    /// As it was then: `yesterday`, `3h` (ago), `2026-12-01 14:00`, or a revision, `@12345`
+    /// Use the state at this time: `yesterday`, `3h` (ago), `2026-12-01 14:00`, or a revision such as `@12345`
     #[arg(long = "at", value_name = "TIME")]
     at: Option<String>,
 }
@@ -37,8 +38,8 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
     let typed = text.trim();
     let unreadable = || ClientError::Invalid {
         what: format!(
-            "`{typed}` is no moment: write `yesterday`, `3h`, `2 days ago`, `14:00`, `2026-12-01 14:00` or a revision, \
-             `@12345`"
+            "invalid time '{typed}': use `yesterday`, `3h`, `2 days ago`, `14:00`, `2026-12-01 14:00` or a \
+             revision such as `@12345`"
         ),
     };
     if let Some(revision) = typed.strip_prefix('@') {
@@ -46,7 +47,9 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
     }
     let time = timestamp(&typed.to_lowercase(), now).ok_or_else(unreadable)?;
     if time > now.timestamp() {
-        return Err(ClientError::Invalid { what: format!("`{typed}` is still to come") });
+        return Err(ClientError::Invalid {
+            what: format!("'{typed}' is in the future; use a past time"),
+        });
     }
     let ms = u64::try_from(time.as_millisecond()).map_err(|_| unreadable())?;
     // Times are typed, and printed, by the second: one stands for all of it.
@@ -60,7 +63,7 @@ pub(crate) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
         // The second that is typed begins there.
         Moment::Time(time) => Ok(time.unix_ms() / 1000 * 1000),
         Moment::Revision(_) => Err(ClientError::Invalid {
-            what: format!("`{text}` is a revision: write a time, such as `3h` or `yesterday`"),
+            what: format!("'{text}' is a revision; use a time such as `3h` or `yesterday`"),
         }),
     }
 }
@@ -70,18 +73,18 @@ pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     let typed = text.trim().to_lowercase();
     let unreadable = || ClientError::Invalid {
         what: format!(
-            "`{typed}` is no time: write `2026-12-31`, `2026-12-31 18:00`, `18:00`, `14 days` or `3h`"
+            "invalid time '{typed}': use `2026-12-31`, `2026-12-31 18:00`, `18:00`, `14 days` or `3h`"
         ),
     };
     let is_day = !typed.contains(':');
     let day = typed.parse::<Date>().ok().filter(|_| is_day).and_then(|day| day.tomorrow().ok());
-    let time = match (day, typed.parse::<Span>()) {
+    let time = match (day, span(&typed)) {
         (Some(next), _) => {
             let end = next.to_datetime(Time::midnight()).to_zoned(now.time_zone().clone());
             end.ok().map(|end| end.timestamp())
         }
-        (None, Ok(span)) => now.checked_add(span.abs()).ok().map(|end| end.timestamp()),
-        (None, Err(_)) => timestamp(&typed, now).and_then(|time| {
+        (None, Some(span)) => now.checked_add(span.abs()).ok().map(|end| end.timestamp()),
+        (None, None) => timestamp(&typed, now).and_then(|time| {
             // An hour of today that is over is one of tomorrow.
             let is_over = typed.parse::<Time>().is_ok() && time <= now.timestamp();
             if is_over { time.checked_add(24.hours()).ok() } else { Some(time) }
@@ -89,9 +92,16 @@ pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     };
     let time = time.ok_or_else(unreadable)?;
     if time <= now.timestamp() {
-        return Err(ClientError::Invalid { what: format!("`{typed}` is over already") });
+        return Err(ClientError::Invalid {
+            what: format!("'{typed}' is in the past; use a future time"),
+        });
     }
     u64::try_from(time.as_millisecond()).map(LogTime::from_unix_ms).map_err(|_| unreadable())
+}
+
+/// Calendar spans come first, so that `1d` follows daylight saving time and `2 months` has a length.
+fn span(typed: &str) -> Option<Span> {
+    typed.parse().ok().or_else(|| Span::try_from(units::duration(typed).ok()?).ok())
 }
 
 fn timestamp(typed: &str, now: &Zoned) -> Option<Timestamp> {
@@ -118,7 +128,7 @@ fn timestamp(typed: &str, now: &Zoned) -> Option<Timestamp> {
         let day = if is_ahead { now.date().yesterday().ok()? } else { now.date() };
         return local(day.to_datetime(time));
     }
-    let span: Span = typed.parse().ok()?;
+    let span = span(typed)?;
     let is_time = span.total((Unit::Second, now)).ok()? != 0.0;
     now.checked_sub(span.abs()).ok().filter(|_| is_time).map(|at| at.timestamp())
 }
@@ -160,6 +170,7 @@ mod tests {
             ("3h ago", "2026-12-23T11:30:00Z"),
             ("2 days ago", "2026-12-21T14:30:00Z"),
             ("1w", "2026-12-16T14:30:00Z"),
+            ("1.5d", "2026-12-22T02:30:00Z"),
             ("90m", "2026-12-23T13:00:00Z"),
             ("today", "2026-12-22T23:00:00Z"),
             ("14:00", "2026-12-23T13:00:00Z"),

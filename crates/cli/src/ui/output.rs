@@ -164,7 +164,7 @@ pub(crate) fn print(text: impl Display) {
     match writeln!(io::stdout(), "{text}") {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             // A result that nobody gets must not look like success.
-            let failed = anyhow::Error::from(error).context("cannot print");
+            let failed = anyhow::Error::from(error).context("cannot write the output");
             report(&failed);
             std::process::exit(i32::from(exit::number_of(&failed)));
         }
@@ -245,16 +245,16 @@ fn target_text(target: &[u8]) -> String {
 pub(crate) fn stat_text(path: &str, stat: &Stat) -> String {
     let mut text = format!("{path}\n  kind      {}\n", kind_name(stat.kind));
     let _ = writeln!(text, "  mode      {:04o} ({})", stat.mode, mode_letters(stat.mode));
-    let _ = writeln!(text, "  changed   {}", utc_text(stat.mtime_ns));
+    let _ = writeln!(text, "  modified  {}", utc_text(stat.mtime_ns));
     if stat.kind != Kind::Directory {
         let _ = writeln!(text, "  size      {} bytes", stat.length);
         let _ = writeln!(text, "  version   {}", stat.version);
     }
     if let Some(class) = stat.class {
-        let _ = writeln!(text, "  slots of  {} KiB", class.bytes() / 1024);
+        let _ = writeln!(text, "  slot size {} KiB", class.bytes() / 1024);
     }
     if let Some(target) = &stat.target {
-        let _ = writeln!(text, "  points at {}", target_text(target));
+        let _ = writeln!(text, "  target    {}", target_text(target));
     }
     if let Some(inode) = stat.inode {
         let _ = write!(text, "  inode     {inode}");
@@ -293,7 +293,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
         number => number.to_string(),
     };
     let mut text = match version.kind {
-        Kind::Directory => format!("{number:>6}    a directory"),
+        Kind::Directory => format!("{number:>6}    directory"),
         _ => format!(
             "{number:>6} {:>12} bytes  {}",
             version.length,
@@ -304,7 +304,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
         let _ = write!(text, "  by {name}");
     }
     if let Some(restored) = version.restored {
-        let _ = write!(text, "  version {restored} again");
+        let _ = write!(text, "  restored from version {restored}");
     }
     if let Some(gone) = &version.gone {
         let _ = write!(text, "  {} {}", how_name(gone.how), log_time_text(gone.at.unix_ms()));
@@ -352,9 +352,9 @@ pub(crate) fn ways_json(ways: &Ways) -> Value {
 
 /// By which ways chunks went.
 pub(crate) fn ways_text(ways: &Ways) -> String {
-    let traffic = |it: &Traffic| format!("{} in {} calls", size_text(it.bytes), it.calls);
+    let traffic = |it: &Traffic| format!("{} in {} requests", size_text(it.bytes), it.calls);
     let mut text = format!(
-        "chunks: {} straight to storage nodes, {} through the gateway",
+        "chunks: {} direct to storage nodes, {} through the gateway",
         traffic(&ways.direct),
         traffic(&ways.gateway)
     );
@@ -362,7 +362,7 @@ pub(crate) fn ways_text(ways: &Ways) -> String {
         text += &format!(", {} from peers", traffic(&ways.peers));
     }
     if ways.fallen_back > 0 {
-        text += &format!("; {} of these had been tried at storage nodes before", ways.fallen_back);
+        text += &format!("; {} of these fell back from the direct route", ways.fallen_back);
     }
     text
 }

@@ -35,7 +35,8 @@ pub(crate) fn read_new(file: Option<&Path>) -> Result<Zeroizing<String>> {
 pub(crate) fn remark_if_short(password: &str) {
     if password.chars().count() < SHORT {
         output::remark(&format!(
-            "this password has fewer than {SHORT} characters and can be guessed; `coffer passwd` changes it"
+            "warning: this password has fewer than {SHORT} characters and is easy to guess; change it with \
+             `coffer passwd`"
         ));
     }
 }
@@ -82,7 +83,7 @@ fn without_mark(path: &Path, line: &str) -> Zeroizing<String> {
     if password.trim() != password {
         let file = path.display();
         output::remark(&format!(
-            "the first line of {file} begins or ends with a blank, which counts"
+            "note: the first line of {file} has leading or trailing whitespace, which is part of the password"
         ));
     }
     Zeroizing::new(password.to_owned())
@@ -116,17 +117,17 @@ fn prompt(text: &str, twice: bool) -> Result<Zeroizing<String>> {
     if !std::io::stdin().is_terminal() {
         let asked = text.trim_end_matches([':', ' ']).to_lowercase();
         let what = format!(
-            "there is no terminal to ask for the {asked}: give it in a file, by the option that --help names, or a \
-             password in ${VARIABLE}"
+            "cannot prompt for the {asked} without a terminal; pass it in a file (see --help), or set ${VARIABLE} \
+             for a password"
         );
         return Err(ClientError::Invalid { what }.into());
     }
     echo_again_after_interrupt();
     let password = Zeroizing::new(rpassword::prompt_password(text)?);
     if twice {
-        let again = Zeroizing::new(rpassword::prompt_password("The same again: ")?);
+        let again = Zeroizing::new(rpassword::prompt_password("Repeat the password: ")?);
         if *password != *again {
-            let what = "the two passwords differ; nothing was done".to_owned();
+            let what = "the passwords do not match; nothing was changed".to_owned();
             return Err(ClientError::Invalid { what }.into());
         }
     }

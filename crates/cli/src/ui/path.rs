@@ -8,8 +8,8 @@ pub(crate) fn path(text: &str) -> Result<RemotePath, ClientError> {
     text.parse().map_err(|why: NameError| match why {
         NameError::NotAbsolute => {
             let what = format!(
-                "{text} is no remote path, which begins with a home, such as /alice/docs; `put` and `get` copy between \
-                 here and there"
+                "{text} is not a remote path; remote paths start with a home, such as /alice/docs. Use `put` and \
+                 `get` for local files"
             );
             ClientError::Invalid { what }
         }
@@ -21,7 +21,7 @@ pub(crate) fn path(text: &str) -> Result<RemotePath, ClientError> {
 pub(crate) fn wants_recursive(error: ClientError) -> anyhow::Error {
     match error {
         ClientError::IsADirectory { .. } => {
-            anyhow::Error::from(error).context("a directory takes `-r`")
+            anyhow::Error::from(error).context("use `-r` for directories")
         }
         error => error.into(),
     }
@@ -45,7 +45,8 @@ pub(crate) async fn beside_or_into(
     target: &str,
 ) -> Result<RemotePath, ClientError> {
     let Some((_, name)) = from.split() else {
-        let what = format!("{from} is a whole tree and stays where it is");
+        let what =
+            format!("cannot move or copy home directory {from}; specify the items inside it");
         return Err(ClientError::Invalid { what });
     };
     let remote = path(target)?;

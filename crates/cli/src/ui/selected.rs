@@ -5,11 +5,11 @@ use coffer_client::{ClientError, Selection};
 /// The options that leave something out.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Selected {
-    /// Leave out names that match a pattern of `*`, `?` and `[…]`, with everything below them. One with a slash is of a path
-    /// below the source: /build, docs/**/*.tmp
+    /// Exclude entries that match a glob pattern (`*`, `?`, `[…]`), with their contents. A pattern with a slash
+    /// matches paths relative to the source: /build, docs/**/*.tmp
     #[arg(long, value_name = "PATTERN")]
     exclude: Vec<String>,
-    /// Leave out what is in other file systems that are mounted below the source
+    /// Do not cross file system boundaries
     #[arg(short = 'x', long)]
     one_file_system: bool,
 }

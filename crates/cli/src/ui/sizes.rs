@@ -1,49 +1,58 @@
-//! Sizes as people type them.
+//! Value parsers for size and duration flags, all built on [`units`].
+
+#[cfg(feature = "server")]
+use std::ops::RangeInclusive;
 
 use coffer_client::ClientError;
+use coffer_service::config::units;
 
-/// Reads a number of bytes: `500`, `50G`, `50 GB`, `50GiB`. A thousand is 1,024 here, as disks are measured by the system.
+/// Parses a size after the command line was accepted, so that an error exits as an invalid argument.
 pub(crate) fn bytes(text: &str) -> Result<u64, ClientError> {
-    let wrong = || {
-        let what = format!("{text} is no size; write a number of bytes, or one with K, M, G or T");
-        ClientError::Invalid { what }
-    };
-    let plain = text.trim();
-    let digits = plain.trim_end_matches(|letter: char| !letter.is_ascii_digit());
-    let unit = plain[digits.len()..].trim().to_ascii_uppercase();
-    let letter = unit.strip_suffix("IB").or_else(|| unit.strip_suffix('B')).unwrap_or(&unit);
-    let shift = match letter {
-        "" => 0,
-        "K" => 10,
-        "M" => 20,
-        "G" => 30,
-        "T" => 40,
-        _ => return Err(wrong()),
-    };
-    let number: u64 = digits.parse().map_err(|_| wrong())?;
-    number.checked_mul(1 << shift).ok_or_else(wrong)
+    units::size(text).map_err(|error| ClientError::Invalid { what: error.to_string() })
 }
 
-#[cfg(test)]
+/// A size in bytes, within a range.
+#[cfg(feature = "server")]
+pub(crate) fn bytes_in(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
+    within(units::size(text).map_err(|error| error.to_string())?, range, "bytes")
+}
+
+/// A size in MiB, within a range. A bare number is MiB already.
+#[cfg(feature = "server")]
+pub(crate) fn mebibytes_in(text: &str, range: RangeInclusive<u32>) -> Result<u32, String> {
+    let mib = text.parse().or_else(|_| units::size(text).map(|bytes| bytes >> 20));
+    within(mib.map_err(|error| error.to_string())?, range, "MiB")
+}
+
+/// A duration in seconds, rounded up and within a range. A bare number is seconds already.
+#[cfg(feature = "server")]
+pub(crate) fn seconds_in(text: &str, range: RangeInclusive<u32>) -> Result<u64, String> {
+    let rounded = |time: std::time::Duration| time.as_secs() + u64::from(time.subsec_nanos() > 0);
+    let seconds = text.parse().or_else(|_| units::duration(text).map(rounded));
+    within(seconds.map_err(|error| error.to_string())?, range, "seconds").map(u64::from)
+}
+
+#[cfg(feature = "server")]
+fn within(value: u64, range: RangeInclusive<u32>, unit: &str) -> Result<u32, String> {
+    let value = u32::try_from(value).ok().filter(|value| range.contains(value));
+    value.ok_or_else(|| format!("must be between {} and {} {unit}", range.start(), range.end()))
+}
+
+#[cfg(all(test, feature = "server"))]
 mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_read_as_people_write_them() {
-        for (text, expected) in [
-            ("0", 0),
-            ("500", 500),
-            ("5G", 5 << 30),
-            ("5GB", 5 << 30),
-            (" 5 GiB ", 5 << 30),
-            ("5g", 5 << 30),
-            ("12kb", 12 << 10),
-            ("7 B", 7),
-        ] {
-            assert_eq!(bytes(text).ok(), Some(expected), "{text}");
+    fn bare_numbers_keep_the_unit_of_their_flag() {
+        assert_eq!(bytes_in("4096", 0..=8192), Ok(4096));
+        assert_eq!(bytes_in("4K", 0..=8192), Ok(4096));
+        assert_eq!(mebibytes_in("64", 16..=4096), Ok(64));
+        assert_eq!(mebibytes_in("1.5G", 16..=4096), Ok(1536));
+        assert_eq!(mebibytes_in("1M", 16..=4096), Err("must be between 16 and 4096 MiB".into()));
+        for (text, seconds) in [("0", 0), ("3", 3), ("1m", 60), ("500ms", 1)] {
+            assert_eq!(seconds_in(text, 0..=3600), Ok(seconds), "{text}");
         }
-        for wrong in ["", "G", "5GG", "-1", "5.5G", "5 apples", "iB", "99999999999999T"] {
-            assert!(bytes(wrong).is_err(), "{wrong}");
-        }
+        assert!(seconds_in("2h", 0..=3600).is_err());
+        assert!(matches!(bytes("5 apples"), Err(ClientError::Invalid { .. })));
     }
 }

@@ -11,9 +11,9 @@ const GROUP: usize = 4;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Fingerprint {
-    /// Whose; your own where nobody is named
+    /// The user [default: you]
     user: Option<String>,
-    /// Take the key that the cluster names now, though you knew another one: compare it with what that person sees first
+    /// Trust the user's changed key; verify the fingerprint with them first
     #[arg(long, requires = "user")]
     accept: bool,
 }

@@ -11,7 +11,7 @@ use crate::ui::{output, password};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
-    /// The user
+    /// The user name
     name: String,
     #[command(flatten)]
     cluster: ClusterArgs,

@@ -12,7 +12,8 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     // The keys are wiped here whether or not the cluster can be told.
     let closed = session.close().await;
     file.wipe()?;
-    closed.context("the keys were wiped, but the cluster could not be told")?;
+    closed
+        .context("local keys were removed, but the session could not be revoked on the cluster")?;
     console.told(&json!({ "logged_out": true }), "logged out");
     Ok(())
 }

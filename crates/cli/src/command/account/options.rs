@@ -16,7 +16,7 @@ pub(crate) fn show_code(console: &Console, name: &UserName, done: &str, register
     console.show(
         &json!({ "user": name.as_str(), "recovery_code": code.as_str() }),
         &format!(
-            "user {name} {done}\n\nrecovery code (write it down, it is shown only now):\n  {}\n",
+            "user {name} {done}\n\nrecovery code (write it down; it will not be shown again):\n  {}\n",
             code.as_str()
         ),
     );

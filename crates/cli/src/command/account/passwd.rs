@@ -13,22 +13,22 @@ use crate::ui::{output, password};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Passwd {
-    /// The user; default: who is logged in
+    /// The user name [default: the logged-in user]
     name: Option<String>,
     #[command(flatten)]
     password: PasswordArgs,
-    /// Read the new password from the first line of a file. Else a prompt
+    /// Read the new password from the first line of a file instead of prompting
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
-    /// Keep the password, and get another recovery code instead: the old one was lost, or somebody has seen it
+    /// Replace a lost or exposed recovery code and keep the password
     #[arg(long, conflicts_with_all = ["new_password_file", "new_keys", "keep_sessions"])]
     new_code: bool,
-    /// Leave the other sessions open
+    /// Do not revoke your other sessions
     #[arg(long, conflicts_with = "new_keys")]
     keep_sessions: bool,
-    /// Make new keys as well, and another recovery code: after a laptop was stolen, or whatever else has held your keys
+    /// Also replace your keys and recovery code, for example after a device was stolen
     ///
-    /// What you share stays shared, and others see that the new keys are yours.
+    /// Your shares keep working, and other users can verify that the new keys are yours.
     #[arg(long = "rotate-keys", alias = "new-keys")]
     new_keys: bool,
 }
@@ -53,7 +53,7 @@ impl Passwd {
             show_code(
                 console,
                 &name,
-                "has another recovery code, and the old one is good no more",
+                "has a new recovery code; the previous code no longer works",
                 &changed,
             );
             return Ok(());
@@ -62,11 +62,12 @@ impl Passwd {
         if self.new_keys {
             let renewed = engine.renew_user(&name, &old, &new).await?;
             // Before anything else can fail: it is the only copy.
-            let done = "has a new password and new keys, and the old code is good no more";
+            let done =
+                "has a new password and new keys; the previous recovery code no longer works";
             show_code(console, &name, done, &renewed);
         } else {
             engine.change_password(&name, &old, &new, open_sessions(self.keep_sessions)).await?;
-            let done = format!("{name} has a new password");
+            let done = format!("password changed for {name}");
             console.told(&json!({ "user": name.as_str() }), &done);
         }
         // Who is logged in here stays so.
@@ -84,7 +85,7 @@ impl Passwd {
             let session = engine.session(state)?;
             if session.renew_shares().await? > 0 {
                 output::remark(
-                    "some shared directories keep their keys until somebody writes there",
+                    "the keys of some shared directories will be rotated on the next write there",
                 );
             }
             if !is_own {

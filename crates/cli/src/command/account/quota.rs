@@ -33,17 +33,17 @@ fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(
         || "no limit".to_owned(),
         |quota| match usage.used_bytes.saturating_mul(100).checked_div(quota) {
-            Some(percent) => format!("{}, {percent} % used", bytes_text(quota)),
+            Some(percent) => format!("{}, {percent}% used", bytes_text(quota)),
             None => bytes_text(quota),
         },
     );
     [
-        row(name, "used", "allowed"),
+        row(name, "used", "quota"),
         row("bytes", &bytes_text(usage.used_bytes), &allowed),
         row("entries", &usage.used_inodes.to_string(), "no limit"),
         row("rows", &usage.used_rows.to_string(), "no limit"),
         format!(
-            "what was deleted counts until it is purged, {} after it was deleted",
+            "deleted files count until they are purged, {} after deletion",
             time_text(retention_ms)
         ),
     ]

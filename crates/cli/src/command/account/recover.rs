@@ -11,15 +11,15 @@ use crate::ui::password;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Recover {
-    /// The user
+    /// The user name
     name: String,
-    /// Read the recovery code from the first line of a file. Else a prompt
+    /// Read the recovery code from the first line of a file instead of prompting
     #[arg(long, value_name = "FILE")]
     code_file: Option<PathBuf>,
-    /// Read the new password from the first line of a file. Else a prompt
+    /// Read the new password from the first line of a file instead of prompting
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
-    /// Leave the sessions open that there are
+    /// Do not revoke open sessions
     #[arg(long)]
     keep_sessions: bool,
 }
@@ -34,7 +34,7 @@ impl Recover {
         let new = password::read_new(self.new_password_file.as_deref())?;
         let recovered =
             engine.recover(&name, &code, &new, open_sessions(self.keep_sessions)).await?;
-        let done = "has a new password, and the old code is good no more";
+        let done = "has a new password; the previous recovery code no longer works";
         show_code(console, &name, done, &recovered);
         let state = engine.login(&name, &new).await?;
         console.file()?.save(&state)?;

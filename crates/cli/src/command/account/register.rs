@@ -11,13 +11,13 @@ use crate::ui::password;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Register {
-    /// 2 to 32 of a-z, 0-9, `.`, `_`, `-`
+    /// The user name: 2 to 32 characters from a-z, 0-9, `.`, `_` and `-`
     name: String,
     #[command(flatten)]
     cluster: ClusterArgs,
     #[command(flatten)]
     password: PasswordArgs,
-    /// The invite, where registration is not open: `coffer order invite` makes one
+    /// An invite from `coffer user invite`, if the cluster requires one
     #[arg(long, value_name = "INVITE", env = "COFFER_INVITE", hide_env_values = true)]
     invite: Option<String>,
 }
@@ -32,7 +32,7 @@ impl Register {
         let password = password::read(&self.password, true)?;
         let registered = engine.register(&name, &password, &options).await?;
         password::remark_if_short(&password);
-        show_code(console, &name, "was made", &registered);
+        show_code(console, &name, "created", &registered);
         let state = engine.login(&name, &password).await?;
         console.file()?.save(&state)?;
         Ok(())
@@ -41,6 +41,6 @@ impl Register {
 
 pub(crate) fn invite_of(text: &str) -> Result<Vec<u8>, ClientError> {
     hex::decode(text).map_err(|_| ClientError::Invalid {
-        what: "the invite is not one: it has hexadecimal digits only, two for each byte".to_owned(),
+        what: "invalid invite: expected an even number of hexadecimal digits; check that you copied all of it".to_owned(),
     })
 }

@@ -17,13 +17,13 @@ pub(crate) enum SessionCommand {
     /// List your open sessions on all machines
     #[command(visible_alias = "ls")]
     List,
-    /// End sessions: what they were opened for has to log in again
+    /// Revoke sessions; their clients must log in again
     #[command(name = "revoke", alias = "end")]
     End {
-        /// Ids that `coffer session list` shows
+        /// Session IDs from `coffer session list`
         #[arg(required_unless_present = "others", value_name = "ID")]
         ids: Vec<String>,
-        /// All but this one
+        /// Revoke all sessions except the current one
         #[arg(long, conflicts_with = "ids")]
         others: bool,
     },
@@ -50,7 +50,7 @@ impl SessionCommand {
                     session.end_session(one).await?;
                 }
                 let ids: Vec<String> = ended.iter().map(|one| id_of(one)).collect();
-                console.told(&json!({ "ended": ids }), &format!("{} sessions ended", ids.len()));
+                console.told(&json!({ "ended": ids }), &format!("sessions revoked: {}", ids.len()));
             }
         }
         Ok(())
@@ -62,9 +62,9 @@ fn named<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, Clien
     let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
     match (found.next(), found.next()) {
         (Some(one), None) => Ok(one),
-        (None, _) => Err(ClientError::NotFound { what: format!("an open session {id}") }),
+        (None, _) => Err(ClientError::NotFound { what: format!("session {id}") }),
         (Some(_), Some(_)) => {
-            let what = format!("{id} is the beginning of several sessions; type more of it");
+            let what = format!("session ID {id} is ambiguous; enter more digits");
             Err(ClientError::Invalid { what })
         }
     }
@@ -100,7 +100,7 @@ fn line(session: &SessionInfo) -> String {
         }
     }
     if session.is_this {
-        text.push_str("  (this one)");
+        text.push_str("  (current)");
     }
     text
 }

@@ -31,45 +31,45 @@ const PROPOSAL_FILE: u32 = 0o644;
 /// `coffer admin`
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
-    /// Who the administrators are, and how many of them have to sign
+    /// List the administrators and the quorum
     #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         dir: DirArgs,
     },
-    /// Make an administrator's key in a folder, and print its public key
+    /// Create an administrator key and print its public key
     ///
-    /// Where there is one already, it stays, and its public key is printed. The folder is for --admin; whoever
-    /// has it can sign, so keep a copy where nobody else comes.
+    /// An existing key is kept. Pass the directory to --admin-key. Anyone who can read it can sign changes, so keep
+    /// it private and back it up.
     Key {
-        /// The folder
+        /// The key directory
         folder: PathBuf,
     },
-    /// Make somebody an administrator
+    /// Add an administrator
     Add {
-        /// The public key, 64 hexadecimal digits, as `coffer admin key` prints it
+        /// The public key printed by `coffer admin key` (64 hexadecimal digits)
         key: String,
-        /// How many administrators have to sign from then on; default: as many as now
+        /// The new number of required signatures [default: unchanged]
         #[arg(long, value_name = "N")]
         quorum: Option<u8>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make somebody an administrator no more
+    /// Remove an administrator
     Remove {
-        /// The public key or the beginning of it
+        /// The public key or a unique prefix of it
         key: String,
-        /// How many administrators have to sign from then on; default: as many as now
+        /// The new number of required signatures [default: unchanged]
         #[arg(long, value_name = "N")]
         quorum: Option<u8>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Change how many administrators have to sign
+    /// Set how many administrators must sign a change
     ///
-    /// If so many keys are lost that fewer are left, nobody can change anything any more.
+    /// If fewer keys than the quorum remain, the cluster's configuration can never be changed again.
     Quorum {
-        /// How many
+        /// The number of required signatures
         number: u8,
         #[command(flatten)]
         admin: AdminArgs,
@@ -83,18 +83,18 @@ pub(crate) enum AdminCommand {
     /// Same as `coffer admin ca trust`
     #[command(hide = true)]
     Authority(TrustCaArgs),
-    /// Say what a proposal would change, and who has signed it
+    /// Show a proposal's changes and signatures
     Show {
-        /// The proposal
+        /// The proposal file
         file: PathBuf,
         #[command(flatten)]
         dir: DirArgs,
     },
-    /// Say what a proposal would change, and sign it
+    /// Review and sign a proposal
     Sign {
-        /// The proposal; the signature is added to it
+        /// The proposal file, which is updated in place
         file: PathBuf,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]
@@ -103,9 +103,9 @@ pub(crate) enum AdminCommand {
         #[arg(long = "proposal", alias = "sign-to", value_name = "FILE")]
         sign_to: Option<PathBuf>,
     },
-    /// Have a proposal carried out that enough administrators have signed; this needs no key
+    /// Apply a proposal that has enough signatures; requires no key
     Submit {
-        /// The proposal
+        /// The proposal file
         file: PathBuf,
         #[command(flatten)]
         dir: DirArgs,
@@ -146,7 +146,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
         AdminCommand::Add { key, quorum, admin } => {
             let key = public_key_of(&key)?;
             if !key.is_usable() {
-                let what = format!("{key} is no public key: look for a typing error");
+                let what = format!("invalid public key {key}; check it for typos");
                 return Err(ClientError::Invalid { what }.into());
             }
             let mut operator = Operator::new(&global, admin).await?;
@@ -169,8 +169,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let others: Vec<PublicKey> = others.copied().filter(|other| *other != key).collect();
             if !others.is_empty() && !operator.cluster.layouts_are_signed_by(&others).await? {
                 bail!(
-                    "the layout is signed by administrator {key}: another one has to sign it first, with \
-                     `coffer layout apply --anew --wait`"
+                    "the layout is signed by administrator {key}; another administrator must first run `coffer \
+                     layout apply --re-sign --wait`"
                 );
             }
             operator
@@ -200,7 +200,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             show(
                 &global,
                 &json!({ "certificate": folder.join(CA_FILE) }),
-                &format!("the new authority is in {}; its key is secret", folder.display()),
+                &format!("CA created in {}; keep its private key secret", folder.display()),
             );
             Ok(())
         }
@@ -211,7 +211,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             if operator.cluster.descriptor().authority != authority {
                 operator.change(|next| next.authority = authority).await?;
             }
-            operator.told("clients trust this authority as well from the next time they look");
+            operator.told("clients will also trust this CA after their next connection");
             Ok(())
         }
         AdminCommand::Show { file, dir } => {
@@ -234,10 +234,10 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             if !yes {
                 say(&global, &in_force, &review, &file);
                 if !std::io::stdin().is_terminal() {
-                    bail!("nothing was signed: say --yes, or run this in a terminal");
+                    bail!("proposal not signed; pass --yes, or run the command in a terminal");
                 }
-                if !output::asked("Sign this?")? {
-                    bail!("nothing was signed");
+                if !output::asked("Sign this proposal?")? {
+                    bail!("proposal not signed");
                 }
             }
             let review = operator.cluster.sign(&mut proposal, &operator.key).await?;
@@ -248,10 +248,10 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let file = sign_to.unwrap_or(file);
             let Some(lacking) = std::num::NonZero::new(review.lacking()) else {
                 operator
-                    .told(&format!("enough have signed: `coffer admin submit {}`", file.display()));
+                    .told(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
                 return Ok(());
             };
-            operator.told(&format!("{lacking} more have to sign it"));
+            operator.told(&format!("signatures still needed: {lacking}"));
             Err(waits(&review, file).into())
         }
         AdminCommand::Submit { file, dir } => submit(&global, &file, dir).await,
@@ -269,7 +269,7 @@ async fn list(global: &Global, dir: DirArgs) -> Result<()> {
 
 fn administrators_text(descriptor: &Descriptor) -> String {
     let all = descriptor.administrators.len();
-    let mut text = format!("{} of {all} administrators have to sign a change", descriptor.quorum);
+    let mut text = format!("{} of {all} administrators must sign a change", descriptor.quorum);
     for key in &descriptor.administrators {
         text += &format!("\n  {key}");
     }
@@ -289,9 +289,9 @@ fn find(descriptor: &Descriptor, text: &str) -> Result<PublicKey> {
         descriptor.administrators.iter().filter(|key| key.to_string().starts_with(text));
     match (found.next(), found.next()) {
         (Some(key), None) => Ok(*key),
-        (Some(_), Some(_)) => bail!("{text} is the beginning of several keys; give more of it"),
+        (Some(_), Some(_)) => bail!("key prefix {text} is ambiguous; enter more digits"),
         (None, _) => {
-            let what = format!("an administrator whose key begins with {text}");
+            let what = format!("administrator with key prefix {text}");
             Err(ClientError::NotFound { what }.into())
         }
     }
@@ -330,9 +330,9 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
     if global.json {
         output::json(&words::signatures_json(&review, file));
     } else {
-        output::remark("it is done");
+        output::remark("proposal applied");
         if moves {
-            output::remark("`coffer layout apply` moves chunks accordingly");
+            output::remark("run `coffer layout apply` to rebalance the data");
         }
     }
     Ok(())

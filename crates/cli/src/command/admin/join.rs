@@ -56,15 +56,14 @@ pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
             if let Some(dir) = &operator.dir {
                 remove(&bootstrap::token_file(dir))?;
             }
-            operator.told("nothing is replaced without an administrator");
+            operator.told("automatic replacement is disabled");
             Ok(())
         }
         None => {
             let endpoint = endpoint(&global, admin.key.dir.as_deref())?;
             let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
             let policy = cluster.descriptor().replacement.as_ref();
-            let text =
-                policy.map_or("nothing is replaced without an administrator".to_owned(), told);
+            let text = policy.map_or("automatic replacement is disabled".to_owned(), told);
             let value = policy.map(|policy| {
                 json!({
                     "silent_ms": policy.silent_ms_min,
@@ -85,7 +84,7 @@ async fn set(
 ) -> Result<()> {
     let silent_ms_min = milliseconds(silent)?;
     if !(SILENT_MS_MIN..=SILENT_MS_MAX).contains(&silent_ms_min) {
-        bail!("a process must have been silent for 5s to 30d");
+        bail!("--after must be between 5s and 30d");
     }
     let mut operator = Operator::new(global, admin).await?;
     let former = operator.cluster.descriptor().replacement.clone();
@@ -95,7 +94,7 @@ async fn set(
     let (join_token, made) = match (file, former) {
         (Some(file), _) => (write_token(&file)?, Some(file)),
         (None, Some(former)) => (former.join_token, None),
-        (None, None) => bail!("there is no join token yet: say where to, with --token-out"),
+        (None, None) => bail!("no join token exists yet; create one with --token-out FILE"),
     };
     let policy = ReplacementPolicy { silent_ms_min, join_token };
     let text = told(&policy);
@@ -109,7 +108,7 @@ async fn set(
     changed?;
     operator.told(&text);
     if let Some(made) = made {
-        operator.told(&format!("the join token is in {}; keep it secret", made.display()));
+        operator.told(&format!("join token written to {}; keep it secret", made.display()));
     }
     Ok(())
 }
@@ -117,7 +116,7 @@ async fn set(
 /// Writes a new join token, and gives its hash. One that is there is not overwritten: its policy may count.
 fn write_token(file: &Path) -> Result<coffer_model::hash::Hash> {
     if file.exists() {
-        bail!("{} is there already; remove it, or choose another file", file.display());
+        bail!("{} already exists; remove it or choose another file", file.display());
     }
     let token = JoinToken::random()?;
     let text = zeroize::Zeroizing::new(format!("{}\n", *token.to_text()));
@@ -137,8 +136,7 @@ fn remove(file: &Path) -> Result<()> {
 
 fn told(policy: &ReplacementPolicy) -> String {
     format!(
-        "a process that has been silent for {} s is replaced by one with a new volume and the join token \
-         (hash {})",
+        "a server that is unreachable for {} s is replaced by one with an empty volume and the join token (hash {})",
         policy.silent_ms_min / 1000,
         policy.join_token
     )

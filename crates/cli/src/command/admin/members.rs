@@ -14,42 +14,41 @@ use crate::ui::args::Global;
 /// `coffer member`
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
-    /// All metadata members and how they are
+    /// List metadata members and their state
     #[command(visible_alias = "ls")]
     List,
-    /// Take a metadata member into the cluster
+    /// Add a metadata member
     Add {
         #[command(flatten)]
         admin: AdminArgs,
         #[command(flatten)]
         new: NewMember,
     },
-    /// Put a new member in the place of one whose volume is lost
+    /// Replace a metadata member whose volume is lost
     Replace {
-        /// The id of the lost one or the beginning of it; with --dir also its name in a `coffer dev` cluster, or
-        /// its machine's
+        /// The lost member's ID or ID prefix; with --dir, also its machine or `coffer dev` name
         member: String,
         #[command(flatten)]
         admin: AdminArgs,
         #[command(flatten)]
         new: NewMember,
     },
-    /// Say where a metadata member is that has moved
+    /// Update the address of a metadata member
     ///
-    /// Its own configuration says where it listens. If too many have moved for the others to lead, `moved` in the
-    /// configurations of all servers brings them together first: see docs/machines.md.
+    /// The listen address is set in the member's own configuration. If so many members have moved that no leader
+    /// can be elected, first set `moved` in the configuration of every server.
     Set {
-        /// Its id or the beginning of it; with --dir also its machine's name
+        /// The member's ID or ID prefix; with --dir, also its machine name
         member: String,
         #[command(flatten)]
         admin: AdminArgs,
-        /// Where the others reach it, host:port
+        /// The address at which other servers reach it, as host:port
         #[arg(long, value_parser = address)]
         address: String,
     },
-    /// Take a metadata member out of the cluster
+    /// Remove a metadata member
     Remove {
-        /// Its id or the beginning of it; with --dir also its name in a `coffer dev` cluster, or its machine's
+        /// The member's ID or ID prefix; with --dir, also its machine or `coffer dev` name
         member: String,
         #[command(flatten)]
         admin: AdminArgs,
@@ -59,10 +58,9 @@ pub(crate) enum MemberCommand {
 /// A member whose volume is prepared; in a `coffer dev` cluster it is made.
 #[derive(Debug, Args)]
 pub(crate) struct NewMember {
-    /// The new one's machine, of which `coffer found --add … --member` made the folder; --dir has to name the
-    /// cluster's folder
+    /// A machine prepared with `coffer cluster add-machine --member`; requires --dir
     machine: Option<String>,
-    /// Its id, 16 hexadecimal digits
+    /// The new member's ID (16 hexadecimal digits)
     #[arg(
         long,
         value_name = "ID",
@@ -70,10 +68,10 @@ pub(crate) struct NewMember {
         conflicts_with = "machine"
     )]
     id: Option<MemberId>,
-    /// Its public key, 64 hexadecimal digits
+    /// The new member's public key (64 hexadecimal digits)
     #[arg(long, value_name = "KEY", requires = "id")]
     public_key: Option<String>,
-    /// Where the others reach it, host:port
+    /// The address at which other servers reach it
     #[arg(long, value_name = "HOST:PORT", requires = "id", value_parser = address)]
     address: Option<String>,
 }
@@ -88,10 +86,10 @@ async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -
     let mut operator = Operator::new(global, admin).await?;
     ensure!(
         operator.dir.is_none(),
-        "members of a `coffer dev` cluster keep the addresses that it gave them"
+        "the member addresses of a `coffer dev` cluster cannot be changed"
     );
     let id = operator.member(member)?;
-    let told = format!("member {id} is at {address}");
+    let told = format!("member {id} now has address {address}");
     operator
         .change(|next| {
             if let Some(member) = next.members.iter_mut().find(|member| member.id == id) {
@@ -120,7 +118,7 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         None => None,
         Some(NewMember { machine: Some(machine), .. }) => {
             let made = operator.added(&machine)?.member.with_context(|| {
-                format!("{machine} has no member: `coffer found --add` makes one with --member")
+                format!("{machine} has no metadata member; prepare a machine with `coffer cluster add-machine --member`")
             })?;
             let key = public_key_of(&made.public_key)?;
             Some(Member { id: made.id.parse()?, key, address: made.address })
@@ -142,11 +140,11 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         })
         .await?;
     if let Some(lost) = lost {
-        operator.told(&format!("member {lost} does not belong to the cluster any more"));
+        operator.told(&format!("member {lost} removed"));
     }
     if let Some(id) = id {
         operator.told(&format!(
-            "member {id} belongs to the cluster; it votes once it has caught up, see `coffer status`"
+            "member {id} added; it votes once it has caught up (see `coffer status`)"
         ));
     }
     Ok(())

@@ -26,7 +26,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// How long a command stays.
 #[derive(Debug, Args)]
 pub(crate) struct WaitArgs {
-    /// Wait until every chunk is where it belongs, and show how far that is
+    /// Show progress and wait until rebalancing is complete
     #[arg(long)]
     wait: bool,
 }
@@ -34,63 +34,67 @@ pub(crate) struct WaitArgs {
 /// `coffer node`
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// All storage nodes and how they are
+    /// List storage nodes and their state
     #[command(visible_alias = "ls")]
     List,
-    /// Take a storage node into the cluster and give it its share
+    /// Add a storage node and rebalance data onto it
     ///
-    /// In a `coffer dev` cluster the node is made and started as well. In one over several machines `coffer found
-    /// --add` makes the folder of the new machine: copy it there, start its servers, and name the machine here.
-    /// Elsewhere name id and key, as `coffer volume` prints them; a node with `wait_until_named` or a join token
-    /// in its configuration can be running already.
+    /// For a cluster from `coffer cluster init`, run `coffer cluster add-machine`, copy the directory to the
+    /// machine, start its servers and pass the machine name here. In a `coffer dev` cluster, the node is created
+    /// and started for you.
+    ///
+    /// Otherwise, pass the ID and key printed by `coffer volume`. The node may already be running if its
+    /// configuration has `wait_until_named` or a join token.
     Add {
-        /// The machine that `coffer found --add` made the folder of; --dir has to name the cluster's folder
+        /// A machine prepared with `coffer cluster add-machine`; requires --dir
         machine: Option<String>,
         #[command(flatten)]
         admin: AdminArgs,
-        /// Id of a node whose volume is prepared, 32 hexadecimal digits
+        /// The node ID printed by `coffer volume` (32 hexadecimal digits)
         #[arg(long, value_name = "ID", requires = "public_key", conflicts_with = "machine")]
         id: Option<NodeId>,
-        /// Its public key, 64 hexadecimal digits
+        /// The node's public key (64 hexadecimal digits)
         #[arg(long, value_name = "KEY", requires = "id")]
         public_key: Option<String>,
-        /// The failure domain it is in; without it a machine is a zone of its own
+        /// The node's failure domain; by default, each machine is its own zone
         #[arg(long, default_value = "")]
         zone: String,
-        /// Its share of data, relative to the others
+        /// The node's share of the data, relative to other nodes
         #[arg(long, default_value_t = 1)]
         weight: u32,
-        /// Change nothing in the layout yet
+        /// Do not rebalance yet
         #[arg(long)]
         no_layout: bool,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Change the zone or the weight of a storage node; `coffer layout apply` then moves chunks
+    /// Change a storage node's zone or weight; follow with `coffer layout apply`
     Set {
-        /// Its id or the beginning of it; with --dir also its name in a `coffer dev` cluster, or its machine's
+        /// The node's ID or ID prefix; with --dir, also its machine or `coffer dev` name
         node: String,
         #[command(flatten)]
         admin: AdminArgs,
-        /// The failure domain it is in
+        /// The node's failure domain
         #[arg(long)]
         zone: Option<String>,
-        /// Its share of data, relative to the others; 0: none
+        /// The node's share of the data, relative to other nodes; 0 stores nothing
         #[arg(long)]
         weight: Option<u32>,
     },
-    /// Move everything off a storage node; it goes on serving until the copies elsewhere are proven
+    /// Move all data off a storage node
+    ///
+    /// The node keeps serving until other nodes hold verified replicas.
     Drain {
-        /// Its id or the beginning of it; with --dir also its name in a `coffer dev` cluster, or its machine's
+        /// The node's ID or ID prefix; with --dir, also its machine or `coffer dev` name
         node: String,
         #[command(flatten)]
         admin: AdminArgs,
         #[command(flatten)]
         wait: WaitArgs,
     },
-    /// Take a storage node that has been drained, or that is lost, out of the cluster
+    /// Remove a drained or lost storage node
     Remove {
-        /// Its id or the beginning of it; with --dir also its name in a `coffer dev` cluster, or its machine's
+        /// The node's ID or ID prefix; with --dir, also its machine or `coffer dev` name
         node: String,
         #[command(flatten)]
         admin: AdminArgs,
@@ -100,21 +104,20 @@ pub(crate) enum NodeCommand {
 /// `coffer layout`
 #[derive(Debug, Subcommand)]
 pub(crate) enum LayoutCommand {
-    /// The layout in force, and which nodes have proven their share
+    /// Show the current layout and which nodes have verified their data
     Show,
-    /// What `apply` would change
+    /// Preview the changes that `apply` would make
     Plan {
         #[command(flatten)]
         admin: KeyArgs,
     },
-    /// Give every storage node its share by the weights and zones of the descriptor
+    /// Rebalance data according to node weights and zones
     ///
-    /// A layout takes the signature of one administrator, whatever the quorum.
+    /// A layout needs only one administrator's signature, regardless of the quorum.
     Apply {
         #[command(flatten)]
         admin: KeyArgs,
-        /// Also where nothing moves: the layout in force is then signed by this administrator, and who
-        /// signed it before can be taken out
+        /// Sign a new layout even if no data moves, so that the previous signer can be removed
         #[arg(long = "re-sign", alias = "anew")]
         anew: bool,
         #[command(flatten)]
@@ -141,7 +144,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
             };
             let zone = if zone.is_empty() { machine.unwrap_or_default() } else { zone };
             operator.change(|next| next.nodes.push(StorageNode { id, key, zone, weight })).await?;
-            operator.told(&format!("storage node {id} belongs to the cluster"));
+            operator.told(&format!("storage node {id} added"));
             if no_layout {
                 return Ok(());
             }
@@ -159,7 +162,7 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                     }
                 })
                 .await?;
-            operator.told("set; `coffer layout apply` moves chunks accordingly");
+            operator.told("storage node updated; run `coffer layout apply` to rebalance the data");
             Ok(())
         }
         NodeCommand::Drain { node, admin, wait } => {
@@ -183,16 +186,18 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
             let id = operator.node(&node)?;
             let Layouts { current, former } = operator.cluster.layouts().await?;
             if current.holders_all().contains(&id) {
-                bail!("storage node {id} still has its share: `coffer node drain {node}` first");
+                bail!(
+                    "storage node {id} is still in the layout; run `coffer node drain {node}` first"
+                );
             }
             if former.iter().any(|layout| layout.holders_all().contains(&id)) {
                 bail!(
-                    "not all copies of what storage node {id} had are proven elsewhere yet: see `coffer \
-                     status`, and try again"
+                    "the data of storage node {id} is not yet verified on other nodes; check `coffer status` and \
+                     try again"
                 );
             }
             operator.change(|next| next.nodes.retain(|node| node.id != id)).await?;
-            operator.told(&format!("storage node {id} does not belong to the cluster any more"));
+            operator.told(&format!("storage node {id} removed"));
             Ok(())
         }
     }
@@ -218,7 +223,7 @@ pub(crate) async fn layout(global: Global, command: LayoutCommand) -> Result<()>
                 .iter()
                 .map(|node| (node, share(&layouts.current, node.id), share(&next, node.id)));
             let mut text = format!(
-                "layout {} to {}: {} copies of {} partitions go elsewhere\n",
+                "layout {} to {}: {} replicas of {} partitions will move\n",
                 layouts.current.version(),
                 next.version(),
                 movement.copies,
@@ -252,11 +257,11 @@ impl Operator<'_> {
         let next = layout::next(&layouts.current, &self.cluster.descriptor().nodes)?;
         let movement = layout::movement(&layouts.current, &next);
         if same_places(&layouts.current, &next) && !anew {
-            self.told("the layout is what it should be");
+            self.told("the layout is up to date");
         } else {
             self.cluster.change_layout(&self.key, &next).await?;
             self.told(&format!(
-                "layout {} is in force: {} of {} partitions get a copy elsewhere",
+                "layout {} applied: {} of {} partitions get a new replica",
                 next.version(),
                 movement.partitions,
                 next.partitions().count()
@@ -274,13 +279,11 @@ impl Operator<'_> {
             let missing: u64 = in_layout().map(|node| node.missing_chunks).sum();
             let proven = in_layout().filter(|node| node.proven_layout == status.layout_version);
             let (proven, all) = (proven.count(), in_layout().count());
-            let now = format!(
-                "{missing} chunks to fetch, {proven} of {all} nodes have proven their share"
-            );
+            let now = format!("{missing} chunks to fetch, {proven} of {all} nodes verified");
             // Each proof says that nothing was missing up to a position. What is being written meanwhile is
             // always on its way to some node.
             if status.former_layouts == 0 {
-                self.told("every chunk is where it belongs");
+                self.told("rebalancing complete");
                 return Ok(());
             }
             if now != said {
@@ -289,7 +292,7 @@ impl Operator<'_> {
             }
             if moved.elapsed() > STUCK_AFTER {
                 bail!(
-                    "nothing has moved for {} minutes: {said}; `coffer doctor` says what is in the way",
+                    "no progress for {} minutes: {said}; run `coffer doctor` to find the cause",
                     STUCK_AFTER.as_secs() / 60
                 );
             }
@@ -306,8 +309,8 @@ impl Operator<'_> {
             }
             if began.elapsed() > REPORT_WITHIN {
                 bail!(
-                    "storage node {id} is in the descriptor and has not reported for {} s: see that it \
-                     runs, then `coffer layout apply`",
+                    "storage node {id} was added but has not reported for {} s; start it, then run `coffer layout \
+                     apply`",
                     REPORT_WITHIN.as_secs()
                 );
             }

@@ -1,11 +1,12 @@
 //! `coffer order`: what administrators decide for the whole cluster beyond who belongs to it.
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result};
 use clap::Subcommand;
 use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::name::UserName;
 use coffer_model::order::Decision;
 use coffer_model::time::LogTime;
+use coffer_service::config::units;
 use serde_json::json;
 
 use crate::command::admin::{AdminArgs, Operator, show};
@@ -75,9 +76,9 @@ pub(crate) struct InviteArgs {
 /// Who can register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Registration {
-    /// Anybody
+    /// Anyone can register
     Open,
-    /// Whoever has an invite
+    /// Registration requires an invite
     Invited,
 }
 
@@ -88,7 +89,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let ms = milliseconds(&time)?;
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::Retention { ms }, None).await?;
-            operator.told(&format!("what was deleted more than {time} ago is purged"));
+            operator.told(&format!("retention set: deleted files are purged after {time}"));
             Ok(())
         }
         OrderCommand::Quota { user, bytes, admin } => {
@@ -100,8 +101,8 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
                 None => None,
             };
             operator.order(Decision::Quota { home, bytes: limit }, name.as_ref()).await?;
-            let whose = user.as_deref().unwrap_or("every user without a quota of their own");
-            operator.told(&format!("quota of {whose}: {bytes}"));
+            let whose = user.as_deref().unwrap_or("users without an individual quota");
+            operator.told(&format!("quota for {whose}: {bytes}"));
             Ok(())
         }
         OrderCommand::Registration(RegistrationArgs { who, admin }) => {
@@ -110,7 +111,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             if operator.cluster.descriptor().open_registration != open {
                 operator.change(|next| next.open_registration = open).await?;
             }
-            let text = if open { "anybody can register" } else { "who has an invite can register" };
+            let text = if open { "anyone can register" } else { "registration requires an invite" };
             operator.told(text);
             Ok(())
         }
@@ -143,7 +144,7 @@ async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs)
     let principal = operator.cluster.principal_of(&name).await?;
     operator.order(Decision::Suspend { principal, suspended }, Some(&name)).await?;
     operator.told(&if suspended {
-        format!("{name} is suspended: all sessions have ended, and nobody can log in as {name}")
+        format!("{name} is suspended: all sessions are revoked and logins are blocked")
     } else {
         format!("{name} can log in again")
     });
@@ -153,7 +154,7 @@ async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs)
 /// Makes an invite for `ms` from now, and says how ordering it went.
 pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(String, Result<()>)> {
     let mut secret = [0; 24];
-    getrandom::fill(&mut secret).context("the system gives no randomness")?;
+    getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;
     let invite: Hash = payload_hash(&secret);
     let now = LogTime::from_unix_ms(operator.cluster.status().await?.log_time_ms);
     let ordered = operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
@@ -161,16 +162,7 @@ pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(Stri
 }
 
 pub(crate) fn milliseconds(text: &str) -> Result<u64> {
-    let wrong = || format!("{text} is no time; give a number and s, m, h or d");
-    let (number, unit) = text.split_at_checked(text.len().saturating_sub(1)).with_context(wrong)?;
-    let unit: u64 = match unit {
-        "s" => 1000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => bail!(wrong()),
-    };
-    number.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)).with_context(wrong)
+    Ok(u64::try_from(units::duration(text)?.as_millis())?)
 }
 
 fn quota(text: &str) -> Result<Option<u64>> {
@@ -178,7 +170,9 @@ fn quota(text: &str) -> Result<Option<u64>> {
         return Ok(None);
     }
     let bytes = sizes::bytes(text);
-    bytes.map(Some).with_context(|| format!("{text} is no quota; give a size, or `none`"))
+    bytes
+        .map(Some)
+        .with_context(|| format!("cannot set the quota to '{text}' (use a size or `none`)"))
 }
 
 #[cfg(test)]
@@ -188,11 +182,13 @@ mod tests {
     #[test]
     fn times_and_sizes_are_read_or_refused() {
         assert_eq!(milliseconds("30d").ok(), Some(30 * 86_400_000));
+        assert_eq!(milliseconds("2w").ok(), Some(14 * 86_400_000));
         assert_eq!(milliseconds("0s").ok(), Some(0));
-        for wrong in ["", "d", "3", "3w", "-1d", "99999999999999999999d", "1é"] {
+        for wrong in ["", "d", "3", "3x", "-1d", "99999999999999999999d", "1é"] {
             assert!(milliseconds(wrong).is_err(), "{wrong}");
         }
         assert_eq!(quota("none").ok(), Some(None));
+        assert_eq!(quota("1.5G").ok(), Some(Some(3 << 29)));
         assert_eq!(quota("0").ok(), Some(Some(0)));
         assert_eq!(quota("5G").ok(), Some(Some(5 << 30)));
         for wrong in ["", "G", "5GG", "-1", "99999999999999T"] {

@@ -28,25 +28,25 @@ const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// `coffer cluster-secrets`
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterSecretsArgs {
-    /// A Kubernetes secret, in this pod's namespace
+    /// The name of a Kubernetes secret in this pod's namespace
     #[arg(long, value_name = "NAME", required_unless_present = "dir")]
     secret: Option<String>,
-    /// What the chart is about to install, as its templates write it: refused if it would take a cluster away
+    /// The release that the Helm chart is about to install; rejected if it would destroy an existing cluster
     #[arg(long, value_name = "JSON", requires = "secret", value_parser = release_of)]
     release: Option<Release>,
-    /// A folder instead, with a file for each
+    /// Write one file per secret to this directory instead
     #[arg(long, value_name = "DIR", conflicts_with = "secret")]
     dir: Option<PathBuf>,
-    /// The administrator's key is in another secret: make none
+    /// Do not generate an administrator key; another secret provides it
     #[arg(long)]
     administrator_elsewhere: bool,
-    /// The authority's certificate and key are in another secret: make none
+    /// Do not generate a CA certificate and key; another secret provides them
     #[arg(long)]
     authority_elsewhere: bool,
-    /// Make none, and copy those of --only from this folder, which has all of them: for a process that needs no others
+    /// Copy the secrets listed in --only from this directory instead of generating any
     #[arg(long, value_name = "DIR", requires = "dir", requires = "only")]
     copy_of: Option<PathBuf>,
-    /// What to copy, such as `ca.pem,join-token`
+    /// The files to copy, such as `ca.pem,join-token`
     #[arg(long, value_name = "FILE", value_delimiter = ',', requires = "copy_of")]
     only: Vec<PathBuf>,
 }
@@ -77,19 +77,20 @@ pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -
     }
     let (place, ensured) = match (args.secret, args.dir) {
         (Some(name), _) => {
-            let waits =
-                |why: &_| output::remark(&format!("waits, because otherwise this is {why}"));
+            let waits = |why: &_| {
+                output::remark(&format!("waiting, because the release would currently be {why}"))
+            };
             let registration = registration(global).await;
             let ensured =
                 prepare(&name, contents, args.release.as_ref(), registration, waits).await?;
             (format!("the secret {name}"), ensured)
         }
         (None, Some(dir)) => (dir.display().to_string(), ensure_folder(&dir, &contents)?),
-        (None, None) => bail!("say where to, with --secret or --dir"),
+        (None, None) => bail!("no destination specified; pass --secret or --dir"),
     };
     let told = match ensured {
-        Ensured::Made => "was made: keep a copy of it in a safe place",
-        Ensured::Kept => "is there already and stays as it is",
+        Ensured::Made => "was created; back it up in a safe place",
+        Ensured::Kept => "already exists and was not changed",
     };
     output::line(&format!("{place} {told}"));
     Ok(())
@@ -123,7 +124,12 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
     if dir.exists() {
         for key in contents.keys() {
             let path = dir.join(file_of(key));
-            ensure!(path.exists(), "{} is there without {}", dir.display(), path.display());
+            ensure!(
+                path.exists(),
+                "{} exists but {} is missing; restore it from a backup",
+                dir.display(),
+                path.display()
+            );
         }
         return Ok(Ensured::Kept);
     }
@@ -132,7 +138,8 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
     for (key, bytes) in contents {
         write_atomically(&unfinished.join(file_of(key)), bytes, PRIVATE_FILE)?;
     }
-    std::fs::rename(&unfinished, dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::rename(&unfinished, dir)
+        .with_context(|| format!("cannot create {}", dir.display()))?;
     Ok(Ensured::Made)
 }
 
@@ -141,7 +148,11 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
 fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
     for file in files {
         let stays = file.components().all(|part| matches!(part, Component::Normal(_)));
-        ensure!(stays, "{} is not the name of a file in that folder", file.display());
+        ensure!(
+            stays,
+            "{} is not a relative path inside the source directory; check --only",
+            file.display()
+        );
         let (path, copy) = (from.join(file), to.join(file));
         let bytes = std::fs::read(&path).map(Zeroizing::new);
         let bytes = bytes.with_context(|| format!("cannot read {}", path.display()))?;
@@ -151,14 +162,14 @@ fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
         }
         ensure!(
             had.is_none() || file != Path::new(LOGIN_SECRETS),
-            "{} was made anew, and with it every password would be wrong: put {} in its place",
+            "{} was regenerated, which would invalidate every password; replace it with {}",
             path.display(),
             copy.display()
         );
         create_private_dir(copy.parent().unwrap_or(to))?;
         write_atomically(&copy, &bytes, PRIVATE_FILE)?;
     }
-    output::line(&format!("{} has what it needs", to.display()));
+    output::line(&format!("{} is up to date", to.display()));
     Ok(())
 }
 

@@ -37,17 +37,17 @@ pub(crate) struct Account {
 
 pub(crate) fn random_password() -> Result<Zeroizing<String>> {
     let mut bytes = Zeroizing::new([0; 24]);
-    getrandom::fill(&mut *bytes).context("the system gives no randomness")?;
+    getrandom::fill(&mut *bytes).context("cannot get random bytes from the operating system")?;
     Ok(Zeroizing::new(hex::encode(*bytes)))
 }
 
 /// `coffer try`
 #[derive(Debug, clap::Args)]
 pub(crate) struct TryArgs {
-    /// A file with the account to use: {"user": "…", "password": "…"}. It is made if there is no such user
+    /// A JSON file with the test account, {"user": "…", "password": "…"}; the user is registered if necessary
     #[arg(long, value_name = "FILE")]
     account: PathBuf,
-    /// The folder with an administrator's key, to invite the account where registration is not open
+    /// The directory that contains an administrator key; needed if registration requires an invite
     #[arg(long = "admin-key", alias = "admin", value_name = "DIR", env = "COFFER_ADMIN")]
     admin: Option<PathBuf>,
 }
@@ -58,14 +58,18 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
         std::fs::read(&args.account)
             .with_context(|| format!("cannot read {}", args.account.display()))?,
     );
-    let account: Account = serde_json::from_slice(&text)
-        .with_context(|| format!("{} is not an account", args.account.display()))?;
+    let account: Account = serde_json::from_slice(&text).with_context(|| {
+        format!(
+            "{} is not a valid account file; expected JSON with `user` and `password`",
+            args.account.display()
+        )
+    })?;
     let began = Instant::now();
     let session = loop {
         match open(&global, &account, args.admin.as_deref()).await {
             Ok(session) => break session,
             Err(error) if is_not_yet(&error) && began.elapsed() < PATIENCE => {
-                output::remark(&format!("not yet: {error:#}"));
+                output::remark(&format!("cluster not ready, retrying: {error:#}"));
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err(error) => return Err(error),
@@ -80,11 +84,11 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
     let get = Instant::now();
     let back = session.read_range(&name, None, 0, content.len() as u64 + 1).await?;
     let get = get.elapsed();
-    ensure!(back == content, "what came back is not what was put");
+    ensure!(back == content, "the downloaded file differs from the uploaded file");
     session.remove(&name, false).await?;
     match session.read_range(&name, None, 0, 1).await {
         Err(ClientError::NotFound { .. }) => {}
-        Ok(_) => bail!("a file that was removed can still be read"),
+        Ok(_) => bail!("the test file is still readable after deletion"),
         Err(error) => return Err(error.into()),
     }
     session.close().await?;
@@ -97,7 +101,7 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
         output::json(&told);
     } else {
         output::line(&format!(
-            "a sealed file of {} bytes was put in {put:.1?}, got back in {get:.1?} as it was, and removed",
+            "smoke test passed: {} bytes uploaded in {put:.1?}, downloaded in {get:.1?}, verified and deleted",
             content.len()
         ));
     }
@@ -114,7 +118,7 @@ fn is_not_yet(error: &anyhow::Error) -> bool {
 
 async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Result<Session> {
     let Some(server) = global.server.clone() else {
-        bail!("say where the cluster is: --server host:port, or $COFFER_SERVER");
+        bail!("no server specified; pass --server HOST:PORT or set COFFER_SERVER");
     };
     let authority = global.ca.clone().map_or(Authority::Pinned, Authority::PemFile);
     let endpoint = Endpoint { server, server_name: global.server_name.clone(), authority };
@@ -145,13 +149,13 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
 
 pub(crate) fn random<const COUNT: usize>() -> Result<[u8; COUNT]> {
     let mut bytes = [0; COUNT];
-    getrandom::fill(&mut bytes).context("the system gives no randomness")?;
+    getrandom::fill(&mut bytes).context("cannot get random bytes from the operating system")?;
     Ok(bytes)
 }
 
 /// Bytes that nobody has put before.
 fn content() -> Result<Vec<u8>> {
     let mut content = vec![0; TEST_BYTES];
-    getrandom::fill(&mut content).context("the system gives no randomness")?;
+    getrandom::fill(&mut content).context("cannot get random bytes from the operating system")?;
     Ok(content)
 }

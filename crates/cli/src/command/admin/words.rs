@@ -45,36 +45,36 @@ impl InForce {
     fn order_change(&self, order: &Order, user: Option<&str>) -> String {
         match &order.what {
             Decision::Retention { ms } => format!(
-                "what was deleted can be restored for {}, then it is gone for good (now: {})",
+                "keep deleted files for {}, then purge them permanently (now: {})",
                 time_text(*ms),
                 time_text(self.retention_ms)
             ),
             Decision::Quota { home: Some(home), bytes } => {
                 let whose = user.map_or_else(
-                    || format!("the home {home}"),
+                    || format!("home {home}"),
                     |user| format!("the home of {user} ({home})"),
                 );
                 let wanted = bytes.map_or_else(
-                    || "has no quota of its own any more".to_owned(),
-                    |bytes| format!("may use {}", bytes_text(bytes)),
+                    || "no longer has an individual quota".to_owned(),
+                    |bytes| format!("gets a quota of {}", bytes_text(bytes)),
                 );
                 format!("{whose} {wanted}")
             }
             Decision::Quota { home: None, bytes } => format!(
-                "every home without a quota of its own may use {} (now: {})",
+                "set the default quota to {} (now: {})",
                 quota_text(*bytes),
                 quota_text(self.quota_bytes)
             ),
             Decision::Invite { invite, expires } => format!(
-                "whoever has the invite with the hash {invite} can register as one user, until {}",
+                "allow one registration with the invite that has hash {invite}, until {}",
                 output::log_time_text(expires.unix_ms())
             ),
             Decision::Suspend { principal, suspended } => {
-                let whose = user.map_or_else(|| format!("the user {principal}"), str::to_owned);
+                let whose = user.map_or_else(|| format!("user {principal}"), str::to_owned);
                 if *suspended {
-                    format!("{whose} may do nothing any more, and all sessions of {whose} end")
+                    format!("suspend {whose} and revoke all sessions of {whose}")
                 } else {
-                    format!("{whose} may log in again")
+                    format!("allow {whose} to log in again")
                 }
             }
         }
@@ -84,8 +84,8 @@ impl InForce {
 /// A proposal for people.
 pub(super) fn proposal_text(review: &Review, changes: &[String]) -> String {
     let mut text = match &review.proposed {
-        Proposed::Descriptor(next) => format!("descriptor {} would change:", next.number),
-        Proposed::Order { order, .. } => format!("order {} would say:", order.number),
+        Proposed::Descriptor(next) => format!("descriptor {} proposes:", next.number),
+        Proposed::Order { order, .. } => format!("order {} proposes:", order.number),
     };
     for change in changes {
         text += &format!("\n  {change}");
@@ -96,7 +96,7 @@ pub(super) fn proposal_text(review: &Review, changes: &[String]) -> String {
         text += &format!("\n  {key}");
     }
     for key in &review.not_counted {
-        text += &format!("\n  {key} (no administrator: does not count)");
+        text += &format!("\n  {key} (not an administrator; ignored)");
     }
     text
 }
@@ -134,11 +134,11 @@ fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
     } = next;
     let mut lines = Vec::new();
     let (before, after) = (&now.administrators, administrators);
-    lines.extend(gone(before, after).map(|key| format!("administrator {key} is taken out")));
-    lines.extend(gone(after, before).map(|key| format!("{key} becomes an administrator")));
+    lines.extend(gone(before, after).map(|key| format!("remove administrator {key}")));
+    lines.extend(gone(after, before).map(|key| format!("add administrator {key}")));
     if *quorum != now.quorum || before.len() != after.len() {
         lines.push(format!(
-            "{quorum} of {} administrators have to sign (now: {} of {})",
+            "{quorum} of {} administrators must sign (now: {} of {})",
             after.len(),
             now.quorum,
             before.len()
@@ -147,35 +147,34 @@ fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
     members_changes(&now.members, members, &mut lines);
     nodes_changes(&now.nodes, nodes, &mut lines);
     let (before, after) = (&now.cosigners, cosigners);
-    lines.extend(gone(before, after).map(|key| format!("cosigner {key} is taken out")));
-    lines.extend(gone(after, before).map(|key| format!("{key} becomes a cosigner")));
+    lines.extend(gone(before, after).map(|key| format!("remove cosigner {key}")));
+    lines.extend(gone(after, before).map(|key| format!("add cosigner {key}")));
     if *replacement != now.replacement {
         let (wanted, had) = (policy_text(replacement), policy_text(&now.replacement));
-        lines.push(format!(
-            "a lost volume may be replaced without an administrator: {wanted} (now: {had})"
-        ));
+        lines.push(format!("replace lost volumes automatically: {wanted} (now: {had})"));
     }
     if *open_registration != now.open_registration {
         lines.push(if *open_registration {
-            "anybody can register (now: only with an invite)".to_owned()
+            "allow anyone to register (now: invite only)".to_owned()
         } else {
-            "only who has an invite can register (now: anybody)".to_owned()
+            "require an invite to register (now: open)".to_owned()
         });
     }
     if *authority != now.authority {
         lines.push(format!(
-            "the certificate authority is another one: {} (now: {})",
+            "change the certificate authority to {} (now: {})",
             fingerprint(authority),
             fingerprint(&now.authority)
         ));
     }
     if *suite != now.suite || *nonce != now.nonce {
         lines.push(
-            "the suite or the nonce changes, which no command of this program does".to_owned(),
+            "change the cipher suite or nonce (warning: no coffer command proposes this)"
+                .to_owned(),
         );
     }
     if lines.is_empty() {
-        lines.push("nothing but its number, or the order of what it lists".to_owned());
+        lines.push("no changes except the descriptor number or the order of entries".to_owned());
     }
     lines
 }
@@ -183,14 +182,14 @@ fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
 fn members_changes(now: &[Member], next: &[Member], lines: &mut Vec<String>) {
     for Member { id, key, address } in now {
         if next.iter().all(|member| member.id != *id) {
-            lines.push(format!("member {id} at {address:?} is taken out (key {key})"));
+            lines.push(format!("remove member {id} at {address:?} (key {key})"));
         }
     }
     for Member { id, key, address } in next {
         match now.iter().find(|member| member.id == *id) {
-            None => lines.push(format!("member {id} at {address:?} is taken in (key {key})")),
+            None => lines.push(format!("add member {id} at {address:?} (key {key})")),
             Some(before) if before.address != *address => {
-                lines.push(format!("member {id} is at {address:?} (now: {:?})", before.address));
+                lines.push(format!("move member {id} to {address:?} (now: {:?})", before.address));
             }
             Some(_) => {}
         }
@@ -204,25 +203,23 @@ fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<Stri
         if next.iter().all(|node| node.id != *id) {
             let zone = zone_text(zone);
             lines.push(format!(
-                "storage node {id} is taken out (zone {zone}, weight {weight}, key {key})"
+                "remove storage node {id} (zone {zone}, weight {weight}, key {key})"
             ));
         }
     }
     for StorageNode { id, key, zone, weight } in next {
         let Some(before) = now.iter().find(|node| node.id == *id) else {
             let zone = zone_text(zone);
-            lines.push(format!(
-                "storage node {id} is taken in (zone {zone}, weight {weight}, key {key})"
-            ));
+            lines.push(format!("add storage node {id} (zone {zone}, weight {weight}, key {key})"));
             continue;
         };
         if before.zone != *zone {
             let (zone, had) = (zone_text(zone), zone_text(&before.zone));
-            lines.push(format!("storage node {id} is in zone {zone} (now: {had})"));
+            lines.push(format!("move storage node {id} to zone {zone} (now: {had})"));
         }
         if before.weight != *weight {
             let had = before.weight;
-            lines.push(format!("storage node {id} has weight {weight} (now: {had})"));
+            lines.push(format!("set the weight of storage node {id} to {weight} (now: {had})"));
         }
     }
 }
@@ -236,7 +233,7 @@ fn policy_text(policy: &Option<ReplacementPolicy>) -> String {
     match policy {
         None => "never".to_owned(),
         Some(ReplacementPolicy { silent_ms_min, join_token }) => format!(
-            "once it has been silent for {}, by who has the token with the hash {join_token}",
+            "when unreachable for {}, using the join token with hash {join_token}",
             time_text(*silent_ms_min)
         ),
     }
@@ -247,7 +244,7 @@ fn fingerprint(certificate: &[u8]) -> String {
 }
 
 fn quota_text(bytes: Option<u64>) -> String {
-    bytes.map_or_else(|| "without a limit".to_owned(), bytes_text)
+    bytes.map_or_else(|| "unlimited".to_owned(), bytes_text)
 }
 
 #[cfg(test)]

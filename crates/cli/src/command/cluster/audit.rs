@@ -51,16 +51,18 @@ const TRACE_DIGITS: usize = 32;
 const READS_FREE_PART: u64 = 10;
 
 /// What is said where no line is shown.
-const NOTHING: &str = "the audit log has no such lines";
+const NOTHING: &str = "no matching audit events";
 
 /// `coffer audit`
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
-    /// Who did what, from where, and what was refused
+    /// Show audit events
     ///
-    /// Without a path: what you did, each use of your name, and what others did in your home, since yesterday. With a path: all
-    /// that it has held, who changed and deleted it, by their signatures, and who read it. An administrator sees everybody's lines
-    /// with --admin; those whom it is about see that.
+    /// Without a path, shows your actions, uses of your user name and other users' actions in your home since
+    /// yesterday. With a path, shows its history: who changed or deleted it, verified by signature, and who read
+    /// it.
+    ///
+    /// Administrators can see all users' events with --admin-key. That access is visible to the users concerned.
     Log(Log),
 }
 
@@ -74,34 +76,34 @@ impl AuditCommand {
 /// `coffer audit log`
 #[derive(Debug, clap::Args)]
 pub(crate) struct Log {
-    /// Remote path: only what is about it, or directly in it
+    /// Show only events for this remote path and its direct children
     path: Option<String>,
-    /// Only what this user did, and what is about the name
+    /// Show only events by or about this user
     #[arg(long, value_name = "NAME")]
     user: Option<String>,
-    /// Only from then on, such as `3h`, `yesterday` or `2026-12-01 14:00`; left out: since yesterday, or with a path all there is
+    /// The start time, such as `3h`, `yesterday` or `2026-12-01 14:00` [default: yesterday; with a path, no limit]
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Only until then
+    /// The end time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Only what was refused
+    /// Show only denied requests
     #[arg(long)]
     denied: bool,
-    /// Only this action, such as `remove`; may be given again
+    /// Show only this action, such as `remove`; can be repeated
     #[arg(long, value_name = "ACTION")]
     action: Vec<String>,
-    /// Only what belongs to this trace: all that one command did, in whatever processes
+    /// Show only the events of one command, by its trace ID
     #[arg(long, value_name = "ID")]
     trace: Option<String>,
-    /// Also each look at a directory, and each step of a login
+    /// Include directory listings and individual login steps
     #[arg(long)]
     all: bool,
-    /// Check instead whether lines were changed or taken out; this needs --admin
+    /// Check the log for modified or removed events; requires --admin-key
     #[arg(long, requires = "admin", conflicts_with_all = ["path", "user", "until", "denied", "action", "trace", "all"])]
     verify: bool,
-    /// See everybody's lines, by the administrator's key in this folder
-    #[arg(long, value_name = "FOLDER")]
+    /// Show all users' events, using the administrator key in this directory
+    #[arg(long = "admin-key", alias = "admin", value_name = "DIR")]
     admin: Option<PathBuf>,
 }
 
@@ -174,7 +176,7 @@ impl Log {
         };
         let until_ms = time(&self.until)?;
         if until_ms.is_some_and(|until_ms| until_ms <= since_ms) {
-            let what = "--until is not after --since: nothing can be between them".to_owned();
+            let what = "--until must be later than --since".to_owned();
             return Err(ClientError::Invalid { what });
         }
         let name = self.user.as_deref().map(user).transpose()?;
@@ -334,7 +336,7 @@ impl Log {
         // Where that cannot be told, the lines are still worth something.
         if session.status().await.is_ok_and(|status| leaves_out_reads(&status)) {
             output::remark(
-                "who reads something is not written down at present: the disk of a metadata member is nearly full",
+                "warning: reads are not being logged because a metadata member's disk is nearly full",
             );
         }
         Ok(())
@@ -401,7 +403,7 @@ fn trace(text: &str) -> Result<String, ClientError> {
         return Ok(typed);
     }
     let what = format!(
-        "`{text}` is no trace: `coffer --verbose` prints one for each command, {TRACE_DIGITS} digits"
+        "invalid trace ID `{text}`: expected the {TRACE_DIGITS} digits printed by `coffer --verbose`"
     );
     Err(ClientError::Invalid { what })
 }
@@ -418,7 +420,7 @@ fn action(text: &str) -> Result<String, ClientError> {
         return Ok(typed);
     }
     let what = format!(
-        "`{text}` is no action of the audit log. Among them are {}, {}, and `share`; docs/formats/audit.md has all",
+        "unknown audit action `{text}`; common actions are {}, {} and `share` (see docs/formats/audit.md)",
         "`create`, `commit` (a file was written), `rename`, `remove`", "`read`"
     );
     Err(ClientError::Invalid { what })
@@ -460,8 +462,8 @@ fn row(event: AuditEvent, names: &BTreeMap<InodeId, RemotePath>) -> Row {
     }
     let is_allowed = event.text("decision") == Some("allowed");
     let unknown = match event.text("action") {
-        Some("login_unfinished") => "a wrong password, or given up",
-        _ => "for no given reason",
+        Some("login_unfinished") => "wrong password or abandoned login",
+        _ => "no reason given",
     };
     let reason = || event.text("reason").or(event.text("code")).unwrap_or(unknown).to_owned();
     Row {
@@ -499,7 +501,7 @@ fn row_line(row: &Row) -> String {
     let who = row.who.as_deref().unwrap_or("-");
     let mut text = format!("{}  {who:<14} {:<14}", log_time_text(row.time_ms), row.action);
     if let Some(refused) = &row.refused {
-        text.push_str(&format!(" refused ({refused})"));
+        text.push_str(&format!(" denied ({refused})"));
     }
     match row.about.as_slice() {
         [] => {}
@@ -539,7 +541,7 @@ fn leaves_out_reads(status: &GetStatusResponse) -> bool {
 
 fn tell_silent(events: &AuditEvents<'_>) {
     for (member, why) in events.silent() {
-        output::remark(&format!("lines of the metadata member {member} are missing: {why}"));
+        output::remark(&format!("events from metadata member {member} are missing: {why}"));
     }
 }
 
@@ -561,23 +563,23 @@ async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -
     });
     let lost = match report.lost {
         0 => String::new(),
-        lost => format!("; {lost} were lost on their way, as processes said themselves"),
+        lost => format!("; servers reported {lost} events lost in transit"),
     };
-    let lines = format!("{} lines and {} seals were looked at", report.lines, report.seals);
+    let lines = format!("checked {} events and {} seals", report.lines, report.seals);
     console.show(&value, &format!("{lines}{lost}"));
     for (member, why) in &missing {
-        output::remark(&format!("those of the metadata member {member} are missing: {why}"));
+        output::remark(&format!("events from metadata member {member} are missing: {why}"));
     }
     report.faults.iter().for_each(|fault| output::remark(fault));
     if !report.faults.is_empty() {
-        let what = "the audit log is not what it was when it was written".to_owned();
+        let what = "the audit log was modified after it was written".to_owned();
         return Err(ClientError::Tampered { what }.into());
     }
     if !missing.is_empty() {
-        let detail = "not all members have shown their lines".to_owned();
+        let detail = "some metadata members did not return their audit events".to_owned();
         return Err(ClientError::Unavailable { detail }.into());
     }
-    output::remark("nothing was changed or taken out");
+    output::remark("no events were modified or removed");
     Ok(())
 }
 

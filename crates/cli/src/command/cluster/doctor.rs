@@ -99,12 +99,12 @@ fn checks(facts: &Facts) -> Vec<Check> {
             None
         }
         Some(Err(why)) => {
-            let fix = "start metadata members until a majority runs, and look into their logs";
+            let fix = "start a majority of the metadata members and check their logs";
             check("cluster status", wrong(why, fix));
             None
         }
         Some(Ok(status)) => {
-            check("cluster status", Outcome::Well("the leader answers".to_owned()));
+            check("cluster status", Outcome::Well("the leader is responding".to_owned()));
             Some(status)
         }
     };
@@ -113,27 +113,29 @@ fn checks(facts: &Facts) -> Vec<Check> {
         ("clock", clock),
         ("server clocks", |facts, status| {
             let found = health::clocks(&processes(facts, status));
-            unless(found, "none is known to be off by more than a minute")
+            unless(found, "no clock skew above one minute detected")
         }),
         ("certificates", certificates),
         ("metadata members", |_, status| {
-            unless(health::members(status), format!("{} of them", status.members.len()))
+            unless(health::members(status), format!("{} reachable", status.members.len()))
         }),
-        ("replication", |_, status| unless(health::lag(status), "all members keep up")),
+        ("all members are up to date", |_, status| {
+            unless(health::lag(status), "all members keep up")
+        }),
         ("storage nodes", |_, status| {
             let (all, unheard) = (status.nodes.len(), health::unheard(status).len());
             let well = match unheard {
-                0 => format!("all {all} report"),
-                _ => format!("{} of {all} have reported to the new leader yet", all - unheard),
+                0 => format!("all {all} reachable"),
+                _ => format!("{} of {all} have reported to the new leader so far", all - unheard),
             };
             unless(health::nodes(status), well)
         }),
         ("free room", |facts, status| {
             let volumes = health::volumes(&processes(facts, status), status.retention_ms);
             let found = [volumes, health::capacities(status)].concat();
-            unless(found, "no volume is known to be nearly full")
+            unless(found, "no nearly full volume detected")
         }),
-        ("copies", |_, status| unless(health::copies(status), "none is missing or damaged")),
+        ("copies", |_, status| unless(health::copies(status), "no missing or corrupt replicas")),
         ("layout", |_, status| layout(status)),
     ];
     for (name, look) in looks {
@@ -163,7 +165,7 @@ fn memory(facts: &Facts) -> Outcome {
     match in_memory {
         true => Outcome::Well(place.clone()),
         false => wrong(
-            format!("{place} is not in memory, so no session can be kept"),
+            format!("{place} is not a memory file system, so sessions cannot be stored"),
             "export XDG_RUNTIME_DIR=/run/user/$(id -u), or mount a tmpfs there",
         ),
     }
@@ -172,21 +174,18 @@ fn memory(facts: &Facts) -> Outcome {
 fn session(facts: &Facts) -> Outcome {
     let now = facts.now_ms;
     match &facts.session {
-        Login::No => Outcome::Well("nobody is logged in; `coffer login NAME` does it".to_owned()),
+        Login::No => Outcome::Well("not logged in; run `coffer login NAME`".to_owned()),
         Login::Until(user, until) if *until > now => {
             if let Some(Err(why)) = &facts.taken {
                 let fix = format!(
-                    "coffer login {user}; to use another cluster beside this one, also --session NAME"
+                    "coffer login {user}; add --session NAME to keep sessions on several clusters"
                 );
-                return wrong(
-                    format!("the cluster does not take the session of {user}: {why}"),
-                    fix,
-                );
+                return wrong(format!("the cluster rejected the session of {user}: {why}"), fix);
             }
             Outcome::Well(format!("{user}, until {}", output::log_time_text(*until)))
         }
         Login::Until(user, _) => {
-            wrong(format!("the session of {user} is over"), format!("coffer login {user}"))
+            wrong(format!("the session of {user} has expired"), format!("coffer login {user}"))
         }
         Login::Refused(why) => wrong(why, "coffer logout, then coffer login NAME"),
     }
@@ -194,20 +193,22 @@ fn session(facts: &Facts) -> Outcome {
 
 fn local_state(facts: &Facts) -> Outcome {
     if let Some(path) = &facts.unreadable {
-        let fix = "a command that ran as another user has made it: sudo chown -R \"$USER\" there";
+        let fix = "it was probably created by another user; run sudo chown -R \"$USER\" on it";
         return wrong(format!("{path} cannot be read"), fix);
     }
     match &facts.state {
-        (path, None) => Outcome::Well(format!("{path} is not there yet")),
+        (path, None) => Outcome::Well(format!("{path} does not exist yet")),
         (path, Some(mode)) if mode & 0o022 == 0 => Outcome::Well(path.clone()),
-        (path, Some(_)) => wrong(format!("others may change {path}"), format!("chmod 0700 {path}")),
+        (path, Some(_)) => {
+            wrong(format!("{path} is writable by other users"), format!("chmod 0700 {path}"))
+        }
     }
 }
 
 fn address(facts: &Facts) -> Outcome {
     if facts.servers.is_empty() {
         return wrong(
-            "nobody said where the cluster is",
+            "no server specified",
             "export COFFER_SERVER=host:port COFFER_CA=ca.pem, or log in",
         );
     }
@@ -215,8 +216,8 @@ fn address(facts: &Facts) -> Outcome {
         None => Outcome::Skipped,
         Some(Ok(())) => Outcome::Well(address.clone()),
         Some(Err(why)) => wrong(
-            format!("{address} leads to no address: {why}"),
-            "correct --server or $COFFER_SERVER, or look at this machine's name resolution",
+            format!("cannot resolve {address}: {why}"),
+            "correct --server or $COFFER_SERVER, or check this machine's DNS settings",
         ),
     })
 }
@@ -224,10 +225,10 @@ fn address(facts: &Facts) -> Outcome {
 fn connection(Server { address, connected, .. }: &Server) -> Outcome {
     match connected {
         None => Outcome::Skipped,
-        Some(Ok(())) => Outcome::Well("taken".to_owned()),
+        Some(Ok(())) => Outcome::Well("established".to_owned()),
         Some(Err(why)) => wrong(
-            format!("no connection to {address}: {why}"),
-            "start the gateway there (`coffer gateway`), or look at what is in between",
+            format!("cannot connect to {address}: {why}"),
+            "start the gateway (`coffer gateway`), or check firewalls and proxies",
         ),
     }
 }
@@ -238,10 +239,10 @@ fn answer(Server { address, shown, answered, .. }: &Server) -> Outcome {
     }
     match answered {
         None => Outcome::Skipped,
-        Some(Ok(_)) => Outcome::Well("the expected cluster answers".to_owned()),
+        Some(Ok(_)) => Outcome::Well("cluster identity verified".to_owned()),
         Some(Err(why)) => wrong(
-            format!("{address} does not answer as it should: {why}"),
-            "look into the gateway's log; for another cluster give --ca, and --session NAME",
+            format!("unexpected response from {address}: {why}"),
+            "check the gateway's log; to use a different cluster, pass --ca and --session NAME",
         ),
     }
 }
@@ -250,7 +251,7 @@ fn version(ours: &str, server: &Server) -> Outcome {
     match &server.answered {
         Some(Ok(theirs)) if theirs == ours => Outcome::Well(format!("both {ours}")),
         // The formats carry versions of their own; another program version is no fault by itself.
-        Some(Ok(theirs)) => Outcome::Well(format!("this program {ours}, the cluster {theirs}")),
+        Some(Ok(theirs)) => Outcome::Well(format!("client {ours}, cluster {theirs}")),
         _ => Outcome::Skipped,
     }
 }
@@ -261,11 +262,11 @@ fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let theirs = health::clock(status);
     let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(theirs)).unwrap_or(i64::MAX);
     if ahead_ms.unsigned_abs() <= CLOCKS_DIFFER_MS {
-        return Outcome::Well("that of the cluster".to_owned());
+        return Outcome::Well("in sync with the cluster".to_owned());
     }
     if ahead_ms > 0 && status.clock_ms == 0 {
         return Outcome::Well(format!(
-            "not behind log time, which is {} old",
+            "not behind the cluster's log time, which is {} old",
             health::span_text(ahead_ms.unsigned_abs())
         ));
     }
@@ -295,19 +296,19 @@ fn certificates(facts: &Facts, status: &GetStatusResponse) -> Outcome {
             ..ProcessStatus::default()
         };
         let process = Process::new(Role::Gateway, address, "", shown);
-        all.push(Process { name: format!("what answers at {address}"), ..process });
+        all.push(Process { name: format!("the server at {address}"), ..process });
     }
     let found = health::certificates(&all, health::clock(status));
-    unless(found, "none is known to end soon")
+    unless(found, "no expiring certificate detected")
 }
 
 fn layout(status: &GetStatusResponse) -> Outcome {
     let version = status.layout_version;
     Outcome::Well(match health::layout(status) {
         Layout::Unknown => format!("version {version}"),
-        Layout::Proven { nodes } => format!("version {version}, proven by all {nodes} nodes"),
+        Layout::Proven { nodes } => format!("version {version}, verified by all {nodes} nodes"),
         Layout::Moving { proven, nodes } => {
-            format!("version {version} takes over: proven by {proven} of {nodes} nodes so far")
+            format!("rebalancing to version {version}: verified by {proven} of {nodes} nodes")
         }
     })
 }
@@ -325,6 +326,12 @@ fn count(checks: &[Check], level: Level) -> usize {
 fn text(checks: &[Check], quiet: bool) -> String {
     let mut lines = Vec::new();
     for Check { name, outcome } in checks {
+        // Programs match the names in JSON, so those cannot change.
+        let name = match *name {
+            "free room" => "free space",
+            "copies" => "replicas",
+            name => name,
+        };
         match outcome {
             Outcome::Found(found) => {
                 for Finding { level, what, fix } in found {
@@ -343,8 +350,8 @@ fn text(checks: &[Check], quiet: bool) -> String {
     let (problems, warnings) = (count(checks, Level::Problem), count(checks, Level::Warning));
     match (problems, warnings) {
         _ if quiet => {}
-        (0, 0) => lines.push("\nnothing is wrong".to_owned()),
-        (0, _) => lines.push(format!("\nnothing is wrong yet; {}", health::counted(0, warnings))),
+        (0, 0) => lines.push("\nno problems found".to_owned()),
+        (0, _) => lines.push(format!("\nno problems found; {}", health::counted(0, warnings))),
         _ => lines.push(format!("\n{}", health::counted(problems, warnings))),
     }
     lines.join("\n")

@@ -68,8 +68,8 @@ impl Console {
             .collect();
         let missing: u64 = seen.status.nodes.iter().map(|node| node.missing_chunks).sum();
         let first = match missing {
-            0 => "nothing to repair: no chunk is missing".to_owned(),
-            _ => format!("{missing} copies are missing"),
+            0 => "nothing to repair: no replicas are missing".to_owned(),
+            _ => format!("{missing} replicas are missing"),
         };
         self.show(&json!({ "nodes": value }), &[first, seen.progress()].concat());
         Ok(())
@@ -80,8 +80,8 @@ impl Console {
         let status = self.cluster_status().await?;
         let bad: u64 = status.nodes.iter().map(|node| node.quarantined_chunks).sum();
         let mut text = match bad {
-            0 => "no damaged chunk is waiting for a new copy".to_owned(),
-            _ => format!("{bad} damaged chunks wait for a new copy"),
+            0 => "no corrupt chunks are awaiting repair".to_owned(),
+            _ => format!("{bad} corrupt chunks are awaiting repair"),
         };
         let mut nodes = Vec::new();
         for node in &status.nodes {
@@ -116,11 +116,11 @@ impl Console {
         let mut nodes = Vec::new();
         for node in &status.nodes {
             let NodeStatus { id, zone, weight, in_layout, proven_layout, .. } = node;
-            let share = if *in_layout { "has a share" } else { "has no share" };
+            let share = if *in_layout { "in the layout" } else { "not in the layout" };
             let zone_text = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
             let _ = write!(
                 text,
-                "\n  {id}  weight {weight}{zone_text}, {share}, proven {proven_layout}"
+                "\n  {id}  weight {weight}{zone_text}, {share}, verified layout {proven_layout}"
             );
             nodes.push(json!({
                 "id": id,
@@ -188,11 +188,10 @@ impl Seen {
         }
         text += &self.progress();
         let sum = |of: fn(&NodeStatus) -> u64| status.nodes.iter().map(of).sum::<u64>();
-        let _ = write!(text, "\n\nroom      {}", room_text(status));
+        let _ = write!(text, "\n\nspace     {}", room_text(status));
         let (missing, bad) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
         let surplus = sum(|it| it.surplus_chunks);
-        let _ =
-            write!(text, "\ncopies    {missing} missing, {bad} damaged, {surplus} to be dropped");
+        let _ = write!(text, "\nreplicas  {missing} missing, {bad} corrupt, {surplus} surplus");
         let _ = write!(text, "\nlayout    {}", layout_text(status));
         let _ = write!(
             text,
@@ -203,12 +202,12 @@ impl Seen {
         );
         let _ = write!(
             text,
-            "\nlog       {} entries, last time {}",
+            "\nlog       {} entries, latest at {}",
             status.revision,
             output::log_time_text(status.log_time_ms)
         );
         if let Some((path, reach)) = self.path {
-            let _ = write!(text, "\npath      {}", path_text(path, reach));
+            let _ = write!(text, "\nroute     {}", path_text(path, reach));
         }
         text += "\n\nmetadata members";
         for member in &status.members {
@@ -233,11 +232,11 @@ impl Seen {
             let _ = match pace {
                 Some(pace) => write!(
                     text,
-                    ", {} a second, about {} left",
+                    ", {} per second, about {} left",
                     pace.chunks_per_second,
                     span_text(pace.seconds_left.saturating_mul(1000))
                 ),
-                None => write!(text, ", nothing moves at the moment"),
+                None => write!(text, ", no progress"),
             };
         }
         text
@@ -256,14 +255,12 @@ fn path_taken(path: PathArg, reach: Option<Reach>) -> &'static str {
 
 fn path_text(path: PathArg, reach: Option<Reach>) -> String {
     let of = reach.map_or(String::new(), |reach| {
-        format!("; {} of {} nodes that take clients are within reach", reach.reached, reach.open)
+        format!("; {} of {} nodes with a client port are reachable", reach.reached, reach.open)
     });
     let text = match path_taken(path, reach) {
-        "direct" => "chunks go straight to the storage nodes",
-        "both" => {
-            "chunks go straight to the storage nodes where they can, else through the gateway"
-        }
-        _ => "chunks go through the gateway",
+        "direct" => "direct to the storage nodes",
+        "both" => "direct to reachable storage nodes, otherwise through the gateway",
+        _ => "through the gateway",
     };
     format!("{text}{of}")
 }
@@ -272,11 +269,13 @@ fn layout_text(status: &GetStatusResponse) -> String {
     let version = status.layout_version;
     match (health::layout(status), status.former_layouts) {
         (Layout::Unknown, _) => {
-            format!("version {version}; the servers do not tell who has proven it")
+            format!("version {version}; verification state not reported")
         }
-        (Layout::Proven { nodes }, _) => format!("version {version}, proven by all {nodes} nodes"),
+        (Layout::Proven { nodes }, _) => {
+            format!("version {version}, verified by all {nodes} nodes")
+        }
         (Layout::Moving { proven, nodes }, former) => format!(
-            "version {version}, proven by {proven} of {nodes} nodes; {former} former ones are kept"
+            "version {version}, verified by {proven} of {nodes} nodes; {former} previous layouts retained"
         ),
     }
 }
@@ -286,7 +285,7 @@ fn room_text(status: &GetStatusResponse) -> String {
     let (Room { bytes, free_bytes }, known) = health::room_of_all(status);
     let nodes = status.nodes.len();
     if known == 0 {
-        return format!("unknown; {nodes} nodes do not tell what their volumes hold");
+        return format!("unknown; {nodes} nodes do not report their capacity");
     }
     let used = bytes.saturating_sub(free_bytes);
     let of = if known == nodes { String::new() } else { format!("{known} of ") };
@@ -301,12 +300,12 @@ fn room_text(status: &GetStatusResponse) -> String {
 
 fn member_line(member: &MemberStatus) -> String {
     let state = match (member.leader, member.reachable) {
-        (true, _) => "leads".to_owned(),
+        (true, _) => "leader".to_owned(),
         (false, true) if !member.voter => {
-            format!("learns, {} entries behind; does not count yet", member.behind)
+            format!("learner, {} entries behind; not voting yet", member.behind)
         }
-        (false, true) => format!("follows, {} entries behind", member.behind),
-        (false, false) => "not reachable".to_owned(),
+        (false, true) => format!("follower, {} entries behind", member.behind),
+        (false, false) => "unreachable".to_owned(),
     };
     let volume = member.process.filter(|it| member.reachable && it.volume_size_bytes > 0);
     let free = volume.map_or(String::new(), |volume| {
@@ -317,12 +316,12 @@ fn member_line(member: &MemberStatus) -> String {
 
 fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
     if health::unheard(status).iter().any(|unheard| unheard.id == node.id) {
-        return format!("{}  {:<21} not heard by the new leader yet", node.id, node.address);
+        return format!("{}  {:<21} has not reported to the new leader yet", node.id, node.address);
     }
     let state = match (node.reachable, node.fault.is_empty()) {
-        (false, _) => "does not report",
-        (true, false) => "takes no writes",
-        (true, true) => "there",
+        (false, _) => "unreachable",
+        (true, false) => "read-only",
+        (true, true) => "online",
     };
     let mut text = format!(
         "{}  {:<21} {state}, {} chunks, {}",
@@ -333,14 +332,14 @@ fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
     );
     if let Some(Room { bytes, free_bytes }) = health::room_of_node(node) {
         let percent = health::percent(node.used_bytes, bytes).unwrap_or(0);
-        let _ = write!(text, " ({percent} %), {} free", size_text(free_bytes));
+        let _ = write!(text, " ({percent}%), {} free", size_text(free_bytes));
     }
     if !node.zone.is_empty() {
         let _ = write!(text, ", zone {}", node.zone);
     }
     if health::layout(status) != Layout::Unknown && node.in_layout {
         let proven = health::has_proven(status, node);
-        text += if proven { ", share proven" } else { ", share not proven yet" };
+        text += if proven { ", data verified" } else { ", data not verified yet" };
     }
     text
 }
@@ -409,7 +408,7 @@ fn bar(used: u64, all: u64) -> String {
     let Some(percent) = health::percent(used, all) else { return "unknown,".to_owned() };
     let full = usize::try_from(percent.min(100) * BAR_WIDTH / 100).unwrap_or_default();
     let width = usize::try_from(BAR_WIDTH).unwrap_or_default();
-    format!("[{:-<width$}] {percent} %,", "#".repeat(full))
+    format!("[{:-<width$}] {percent}%,", "#".repeat(full))
 }
 
 #[cfg(test)]
@@ -425,16 +424,16 @@ mod tests {
             Seen { status: status.clone(), paces, path: None }.text()
         };
         let told = page(&status, None);
-        assert!(told.starts_with("everything is well"), "{told}");
-        assert!(told.contains("[###---------------------------] 10 %"), "{told}");
+        assert!(told.starts_with("healthy"), "{told}");
+        assert!(told.contains("[###---------------------------] 10%"), "{told}");
         status.nodes[1].missing_chunks = 500;
         let pace = Some(Pace { chunks_per_second: 4, seconds_left: 125 });
         let told = page(&status, pace);
-        assert!(told.starts_with("1 problem\n! storage node 2 lacks 500 chunks\n"), "{told}");
-        assert!(told.contains("> storage node 2: 500 to fetch, 4 a second, about 2 min left"));
-        assert!(page(&status, None).contains("nothing moves"));
+        assert!(told.starts_with("1 problem\n! storage node 2 is missing 500 chunks\n"), "{told}");
+        assert!(told.contains("> storage node 2: 500 to fetch, 4 per second, about 2 min left"));
+        assert!(page(&status, None).contains("no progress"));
         // Nothing filled in is no reason to divide by it.
-        assert!(page(&GetStatusResponse::default(), None).contains("room      unknown"));
+        assert!(page(&GetStatusResponse::default(), None).contains("space     unknown"));
     }
 
     #[test]

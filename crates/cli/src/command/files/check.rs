@@ -14,7 +14,7 @@ use crate::ui::progress::Progress;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Check {
-    /// Remote paths: files, or directories with everything below them
+    /// Remote files or directories; directories are checked recursively
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
 }
@@ -44,10 +44,10 @@ impl Check {
             "files": sum.files, "directories": sum.directories, "symlinks": sum.symlinks,
             "bytes": sum.bytes, "failed": sum.failed, "damaged": damaged.collect::<Vec<_>>(),
         });
-        let good = format!("{} files can be read, {}", sum.files, size_text(sum.bytes));
+        let good = format!("{} files are readable, {}", sum.files, size_text(sum.bytes));
         let text = match sum.failed {
             0 => format!("all {good}"),
-            failed => format!("{good}; {failed} cannot"),
+            failed => format!("{good}; {failed} failed"),
         };
         console.show(&value, &text);
         if sum.failed > 0 { Err(Partial.into()) } else { Ok(()) }

@@ -13,9 +13,9 @@ pub(crate) struct Cp {
     /// Remote paths
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<String>,
-    /// Remote path; a directory takes the sources under their own names
+    /// The remote destination; if it is a directory, the sources are copied into it
     target: String,
-    /// A directory with everything in it
+    /// Copy directories recursively
     #[arg(short, long)]
     recursive: bool,
 }

@@ -15,10 +15,10 @@ pub(crate) struct Du {
     /// Remote path
     #[arg(default_value = "/")]
     path: String,
-    /// Only the sum
+    /// Show only the total
     #[arg(short, long)]
     summarize: bool,
-    /// Sizes in KiB, MiB and GiB
+    /// Show sizes in KiB, MiB and GiB
     #[arg(short = 'h', long)]
     human_readable: bool,
     /// Print help

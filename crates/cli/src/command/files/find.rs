@@ -3,6 +3,7 @@
 use anyhow::Result;
 use coffer_client::{ClientError, Visit};
 use coffer_model::object::Kind;
+use coffer_service::config::units;
 use glob::{MatchOptions, Pattern};
 
 use super::tree::visit_json;
@@ -15,20 +16,20 @@ pub(crate) struct Find {
     /// Remote path
     #[arg(default_value = "/")]
     path: String,
-    /// Only names that match a pattern of `*`, `?` and `[…]`
+    /// Match names against a glob pattern (`*`, `?`, `[…]`)
     #[arg(short, long, value_name = "PATTERN")]
     name: Option<String>,
-    /// The pattern does not tell capitals from small letters
+    /// Ignore case when matching the pattern
     #[arg(short, long, requires = "name")]
     ignore_case: bool,
-    /// Only this kind: f (file), d (directory), l (symbolic link)
+    /// Match only this type: f (file), d (directory) or l (symbolic link)
     #[arg(short = 't', long = "type", value_name = "KIND")]
     kind: Option<FindKind>,
-    /// Only files of at least this many bytes
-    #[arg(long, value_name = "BYTES")]
+    /// Match only files of at least this size, such as 500 or 1M
+    #[arg(long, value_name = "SIZE", value_parser = units::size)]
     min_size: Option<u64>,
-    /// Only files of at most this many bytes
-    #[arg(long, value_name = "BYTES")]
+    /// Match only files of at most this size, such as 500 or 1M
+    #[arg(long, value_name = "SIZE", value_parser = units::size)]
     max_size: Option<u64>,
     #[command(flatten)]
     at: At,
@@ -66,9 +67,10 @@ impl Find {
 
     /// What decides about one name.
     fn filter(&self) -> Result<impl Fn(&Visit) -> bool, ClientError> {
-        let pattern = self.name.as_deref().map(Pattern::new).transpose().map_err(|error| {
-            ClientError::Invalid { what: format!("the pattern cannot be read: {error}") }
-        })?;
+        let pattern =
+            self.name.as_deref().map(Pattern::new).transpose().map_err(|error| {
+                ClientError::Invalid { what: format!("invalid pattern: {error}") }
+            })?;
         let case = MatchOptions { case_sensitive: !self.ignore_case, ..MatchOptions::new() };
         Ok(move |visit: &Visit| {
             let stat = &visit.stat;

@@ -19,20 +19,21 @@ use crate::ui::progress::Progress;
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "coffer get [OPTIONS] <SOURCE>... [TARGET]")]
 pub(crate) struct Get {
-    /// Remote paths, and behind them where they go: a local file or directory, or `-` for standard output; default: the last name
-    /// of the source. A directory takes files under their own names. With -r the source becomes this path, unless that is `.` or
-    /// ends in `/`
+    /// Remote paths, optionally followed by a local destination or `-` for standard output
+    ///
+    /// The destination defaults to the source's name. Files are downloaded into a destination that is a directory.
+    /// With -r, the destination becomes the copy itself, unless it is `.` or ends in `/`.
     #[arg(required = true, value_name = "SOURCE")]
     paths: Vec<String>,
-    /// A directory with everything in it
+    /// Download directories recursively
     #[arg(short, long)]
     recursive: bool,
-    /// An older version
+    /// Download this version instead of the current one
     #[arg(long, value_name = "N", conflicts_with = "recursive")]
     version: Option<u64>,
     #[command(flatten)]
     at: At,
-    /// Replace local files that exist
+    /// Overwrite existing local files
     #[arg(short, long)]
     force: bool,
 }
@@ -42,7 +43,7 @@ pub(crate) struct Cat {
     /// Remote paths
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
-    /// An older version
+    /// Print this version instead of the current one
     #[arg(long, value_name = "N", conflicts_with = "at")]
     version: Option<u64>,
     #[command(flatten)]
@@ -54,7 +55,7 @@ impl Get {
         let get = async |session: &Session| {
             let session = &self.at.session(session).await?;
             if self.at.is_given() && self.version.is_some() {
-                let what = "name a version or a moment, not both".to_owned();
+                let what = "--version and --at cannot be used together".to_owned();
                 return Err(ClientError::Invalid { what }.into());
             }
             let (sources, target) = match &self.paths[..] {
@@ -100,12 +101,12 @@ impl Get {
         if self.recursive {
             let report = session.get_tree(&remote, &local, &options, progress.clone()).await?;
             progress.finish();
-            return told_tree(console, "got", &report);
+            return told_tree(console, "downloaded", &report);
         }
         let bytes = match session.get_file(&remote, &local, &options, &*progress).await {
             Err(ClientError::Exists { what }) => {
-                let what = format!("{what} is there, and `--force` replaces it; it");
-                return Err(ClientError::Exists { what }.into());
+                let error = anyhow::Error::from(ClientError::Exists { what });
+                return Err(error.context("cannot overwrite without `--force`"));
             }
             bytes => bytes.map_err(wants_recursive)?,
         };
@@ -129,14 +130,16 @@ impl Target {
     fn of(text: &str, sources: usize, user: &UserName) -> Result<Self> {
         let path = PathBuf::from(text);
         if sources > 1 && !path.is_dir() && text != "-" {
-            let what = format!("{text} is no directory, and several files go there");
+            let what = format!(
+                "{text} is not a directory; multiple files need a directory as the destination"
+            );
             return Err(ClientError::Invalid { what }.into());
         }
         let above = path.parent().filter(|above| !above.as_os_str().is_empty());
         let looks_remote = text.starts_with(&format!("/{user}/"));
         if looks_remote && above.is_some_and(|above| !above.exists()) {
             let what = format!(
-                "{text} is in no directory here; behind the remote paths stands where they go"
+                "the local parent directory of {text} does not exist; the last argument is the local destination"
             );
             return Err(ClientError::Invalid { what }.into());
         }

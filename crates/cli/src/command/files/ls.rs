@@ -16,19 +16,19 @@ pub(crate) struct Ls {
     /// Remote paths
     #[arg(default_value = "/", value_name = "PATH")]
     paths: Vec<String>,
-    /// Mode, size and time as well
+    /// Show mode, size and modification time
     #[arg(short, long)]
     long: bool,
-    /// Sizes in KiB, MiB and GiB
+    /// Show sizes in KiB, MiB and GiB
     #[arg(short = 'h', long)]
     human_readable: bool,
-    /// Names that begin with a dot are listed in any case
+    /// Accepted for compatibility; hidden files are always listed
     #[arg(short, long)]
     all: bool,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
-    /// Deleted names as well
+    /// Include deleted entries
     #[arg(long, conflicts_with = "at")]
     deleted: bool,
     #[command(flatten)]

@@ -12,7 +12,7 @@ pub(crate) struct Mkdir {
     /// Remote paths
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
-    /// Also the directories above; no error if it exists
+    /// Create missing parents; succeed if the directory exists
     #[arg(short, long)]
     parents: bool,
 }

@@ -13,7 +13,7 @@ pub(crate) struct Mv {
     /// Remote paths
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<String>,
-    /// Remote path; a directory takes the sources under their own names
+    /// The remote destination; if it is a directory, the sources are moved into it
     target: String,
 }
 

@@ -9,6 +9,7 @@ use coffer_client::{
 };
 use coffer_model::chunk::ChunkClass;
 use coffer_model::name::{FileName, RemotePath};
+use coffer_service::config::units;
 use serde_json::{Value, json};
 
 use crate::context::Console;
@@ -24,22 +25,24 @@ pub(crate) struct Put {
     /// Local files or directories, or `-` for standard input
     #[arg(required = true, value_name = "SOURCE")]
     sources: Vec<PathBuf>,
-    /// Remote path; a directory that exists, a home, or one ending in `/` takes files under their own names. With -r the source
-    /// becomes this path, unless that is a home or ends in `/`
+    /// The remote destination
+    ///
+    /// Files are uploaded into a destination that is an existing directory, is a home or ends in `/`. With -r, the
+    /// destination becomes the copy itself, unless it is a home or ends in `/`.
     target: String,
-    /// A directory with everything in it
+    /// Upload directories recursively
     #[arg(short, long)]
     recursive: bool,
-    /// Only if the remote file has this version (0: only if there is none)
+    /// Upload only if the remote file is at this version; 0 means it must not exist
     #[arg(long, value_name = "N", conflicts_with = "recursive")]
     if_version: Option<u64>,
-    /// 64 KiB slots instead of 1 MiB: for files that are changed at random places
+    /// Use 64 KiB chunks instead of 1 MiB, for files with small random writes
     #[arg(long)]
     small_slots: bool,
-    /// Write at this offset of the existing file and keep the rest
-    #[arg(long, value_name = "BYTES", conflicts_with_all = ["recursive", "append", "small_slots"])]
+    /// Overwrite part of an existing file, starting at this offset, such as 4096 or 1M
+    #[arg(long, value_name = "SIZE", value_parser = units::size, conflicts_with_all = ["recursive", "append", "small_slots"])]
     offset: Option<u64>,
-    /// Write at the end of the existing file
+    /// Append to an existing file
     #[arg(long, conflicts_with_all = ["recursive", "small_slots"])]
     append: bool,
     #[command(flatten)]
@@ -49,7 +52,8 @@ pub(crate) struct Put {
 impl Put {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         if self.sources.len() > 1 && (self.if_version.or(self.offset).is_some() || self.append) {
-            let what = "--if-version, --offset and --append are for one file".to_owned();
+            let what =
+                "--if-version, --offset and --append require a single source file".to_owned();
             return Err(ClientError::Invalid { what }.into());
         }
         let target = into_directory(&self.target, self.sources.len());
@@ -92,7 +96,7 @@ impl Put {
         let options = PutTreeOptions { class, selection, ..PutTreeOptions::standard() };
         let report = session.put_tree(way.source, &remote, &options, progress.clone()).await?;
         progress.finish();
-        told_tree(console, "put", &report)
+        told_tree(console, "uploaded", &report)
     }
 
     /// Writes into a file that exists.
@@ -194,14 +198,16 @@ fn told_report(
         fields.insert("version".to_owned(), version.into());
         fields.insert("size".to_owned(), length.into());
     }
-    let text = format!(
-        "{remote}: version {version}, {length} bytes; sent {} chunks ({} bytes) and {} bytes of slots, {} chunks were \
-         there already",
-        transfer.slots_sent,
-        transfer.chunk_bytes_sent,
-        transfer.slot_change_bytes_sent,
-        transfer.chunks_skipped
-    );
+    let mut text = format!("{remote}: version {version}, {length} bytes");
+    if console.global.verbose {
+        text += &format!(
+            "; sent {} chunks ({} bytes) and {} bytes of slot metadata, skipped {} existing chunks",
+            transfer.slots_sent,
+            transfer.chunk_bytes_sent,
+            transfer.slot_change_bytes_sent,
+            transfer.chunks_skipped
+        );
+    }
     console.told(&value, &text);
 }
 

@@ -13,10 +13,10 @@ pub(crate) struct Rm {
     /// Remote paths
     #[arg(required = true, value_name = "PATH")]
     paths: Vec<String>,
-    /// Directories with everything in them
+    /// Remove directories recursively
     #[arg(short, long)]
     recursive: bool,
-    /// No error for what is not there
+    /// Ignore paths that do not exist
     #[arg(short, long)]
     force: bool,
 }

@@ -20,21 +20,21 @@ use crate::ui::selected::Selected;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Sync {
-    /// What is to be like: a local directory, or a remote one
+    /// The source directory, local or remote
     source: String,
-    /// What is made like it. One of both is remote: it begins with a home that `coffer ls /` shows, /alice/…
+    /// The directory to update. Exactly one of the two must be remote, starting with a home listed by `coffer ls /`
     target: String,
-    /// Do it; without this nothing is changed
+    /// Apply the changes
     #[arg(short, long)]
     yes: bool,
-    /// Only say what would be done, which is also the rule
+    /// Preview changes (default)
     #[arg(short = 'n', long, conflicts_with = "yes")]
     dry_run: bool,
-    /// Delete what only the target has, and replace what is of another kind there. Local files go to .coffer-trash in
-    /// the target for 30 days
+    /// Delete entries that exist only in the target, and replace entries of a different type. Deleted local files
+    /// are kept for 30 days in .coffer-trash in the target
     #[arg(long)]
     delete: bool,
-    /// Read both sides and compare content where the size is the same; the time then decides nothing
+    /// Compare files of equal size by content instead of modification time
     #[arg(short, long)]
     checksum: bool,
     #[command(flatten)]
@@ -59,12 +59,12 @@ fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, 
         (true, false) => Ok(Direction::ToLocal),
         (true, true) => Err(ClientError::Invalid {
             what: format!(
-                "both paths look remote, for `coffer ls /` shows where they begin; write the local one as /.{target}"
+                "both paths start with a remote home; write the local path as /.{target}"
             ),
         }),
         (false, false) => Err(ClientError::Invalid {
             what: format!(
-                "one of both must be remote, and begin with a home that `coffer ls /` shows: /{}",
+                "one path must be remote and start with one of these homes: /{}",
                 homes.join(", /")
             ),
         }),
@@ -114,7 +114,7 @@ fn difference_line(difference: &Difference) -> String {
     match difference.step {
         Step::Add => format!("+ {path}{mark}"),
         Step::Change(why) if difference.is_newer => {
-            format!("~ {path}{mark} ({why}; the one there is newer)")
+            format!("~ {path}{mark} ({why}; the target is newer)")
         }
         Step::Change(why) => format!("~ {path}{mark} ({why})"),
         Step::Delete => format!("- {path}{mark}"),
@@ -142,21 +142,21 @@ fn sum_text(report: &SyncReport, applied: bool) -> String {
     let SyncReport { added, changed, deleted, unchanged, .. } = report;
     let moved = output::size_text(report.bytes);
     if added + changed + deleted + report.failed == 0 {
-        return format!("nothing to do, all {unchanged} names are the same");
+        return format!("nothing to do: {unchanged} entries are up to date");
     }
     match applied {
         true => {
             let mut text = format!(
-                "{added} added, {changed} changed, {deleted} deleted, {unchanged} the same; {moved} moved"
+                "{added} added, {changed} changed, {deleted} deleted, {unchanged} unchanged; {moved} transferred"
             );
             if let Some(trash) = &report.trash {
-                text += &format!("\nwhat was deleted is kept for 30 days in {}", trash.display());
+                text += &format!("\ndeleted files are kept for 30 days in {}", trash.display());
             }
             text
         }
         false => format!(
-            "{added} to add, {changed} to change, {deleted} to delete, {unchanged} the same; {moved} to move\n\
-             nothing was changed; with --yes it is done"
+            "{added} to add, {changed} to change, {deleted} to delete, {unchanged} unchanged; {moved} to transfer\n\
+             nothing was changed; pass --yes to apply"
         ),
     }
 }
@@ -172,18 +172,18 @@ fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
     }
     let warning = match direction {
         Direction::ToLocal => {
-            "warning: more than half of these local directories is only here and gets deleted; if nobody deleted it \
-             remotely, a server may be hiding it:"
+            "warning: this deletes more than half of the entries in these local directories; if they were not \
+             deleted remotely, a server may be hiding them:"
         }
         Direction::ToRemote => {
-            "warning: more than half of these remote directories gets deleted, for it is not here; is the right disk \
-             mounted?"
+            "warning: this deletes more than half of the entries in these remote directories; check that the \
+             right local disk is mounted:"
         }
     };
     let mut text = warning.to_owned();
     for Emptied { path, deleted, names } in &report.emptied {
         let path = one_line(path);
-        text += &format!("\n  {path}: {deleted} of {names} names");
+        text += &format!("\n  {path}: {deleted} of {names} entries");
     }
     Some(text)
 }
@@ -240,9 +240,7 @@ impl Sync {
         if let Some(warning) = emptied_text(&report, &direction) {
             output::remark(&warning);
             if let Some(before) = before {
-                output::remark(&format!(
-                    "to undo it: coffer restore --yes --at @{before} {target}"
-                ));
+                output::remark(&format!("to undo: coffer restore --yes --at @{before} {target}"));
             }
         }
         console.told(&value, &sum_text(&report, self.yes));
@@ -290,7 +288,7 @@ mod tests {
         assert_eq!(line(Step::Change("time"), Kind::File), "~ a/b (time)");
         assert_eq!(line(Step::Delete, Kind::Symlink), "- a/b@");
         let report = SyncReport { unchanged: 5, ..SyncReport::default() };
-        assert_eq!(sum_text(&report, false), "nothing to do, all 5 names are the same");
+        assert_eq!(sum_text(&report, false), "nothing to do: 5 entries are up to date");
         let report = SyncReport { deleted: 1, ..report };
         assert!(sum_text(&report, false).contains("1 to delete"));
         assert!(sum_text(&report, true).contains("1 deleted"));

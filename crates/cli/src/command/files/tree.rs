@@ -15,7 +15,7 @@ pub(crate) struct Tree {
     /// Remote path
     #[arg(default_value = "/")]
     path: String,
-    /// No deeper than this many levels
+    /// Descend at most this many levels
     #[arg(short = 'L', long, value_name = "LEVELS", default_value_t = usize::MAX, hide_default_value = true)]
     depth: usize,
     #[command(flatten)]

@@ -60,6 +60,8 @@ fn previous_and_new_spellings_mean_the_same() {
             "cluster add-machine a=h --member --san x --port 9",
         ),
         ("users --admin k", "user list --admin-key k"),
+        ("audit log --verify --admin k", "audit log --verify --admin-key k"),
+        ("find --min-size 1048576", "find --min-size 1M"),
         ("order invite --expires 1d", "user invite --expires 1d"),
         ("order suspend bob --sign-to p", "user suspend bob --proposal p"),
         ("order resume bob", "user resume bob"),

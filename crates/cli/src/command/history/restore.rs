@@ -21,24 +21,25 @@ use crate::ui::progress::Progress;
 pub(crate) struct Restore {
     /// Remote path
     path: String,
-    /// A version, by its number or, as `@12345`, by a revision at which it was there; without it, what was deleted
-    /// under this name
+    /// A version number, or a revision such as `@12345` [default: the item last deleted at this path]
     #[arg(long, value_name = "N", value_parser = which)]
     version: Option<Which>,
-    /// Bring it back under this path, and leave its own as it is
+    /// Restore to this path instead, leaving the original path unchanged
     #[arg(long, value_name = "PATH")]
     to: Option<String>,
-    /// Set a directory back to how it was, with everything below it; first it is shown what that changes
+    /// Roll back a directory recursively, after a preview
     #[command(flatten)]
     at: At,
-    /// With --at: do it without asking
+    /// With --at: do not ask for confirmation
     #[arg(short, long, requires = "at")]
     yes: bool,
 }
 
 fn which(text: &str) -> Result<Which, String> {
     let number = |digits: &str| {
-        digits.parse().map_err(|_| "a version is a number, or `@` and a revision".to_owned())
+        digits
+            .parse()
+            .map_err(|_| "expected a version number, or a revision such as @12345".to_owned())
     };
     match text.trim().strip_prefix('@') {
         Some(revision) => number(revision).map(Which::Revision),
@@ -56,8 +57,7 @@ impl Restore {
         if let Some(moment) = self.at.moment()? {
             if self.version.is_some() || self.to.is_some() {
                 let what =
-                    "--at sets a path back where it is; it goes with neither --version nor --to"
-                        .to_owned();
+                    "--at restores in place and cannot be used with --version or --to".to_owned();
                 return Err(ClientError::Invalid { what }.into());
             }
             return self.set_back(console, session, &remote, moment).await;
@@ -73,7 +73,7 @@ impl Restore {
                     let back = session.undelete(&remote).await;
                     if matches!(back, Err(ClientError::Exists { .. })) {
                         output::remark(&format!(
-                            "`coffer versions {of}` lists what it has held; `--version` brings any of that back"
+                            "list earlier versions with `coffer versions {of}` and restore one with `--version`"
                         ));
                     }
                     back?
@@ -82,7 +82,7 @@ impl Restore {
             let to = to.map_or_else(|| of.clone(), |to| to.to_string());
             console.told(
                 &json!({ "restored": to, "access": report_effects(&effects) }),
-                &format!("{to} is back"),
+                &format!("restored {to}"),
             );
             return Ok(());
         };
@@ -95,16 +95,14 @@ impl Restore {
         let (mut restored, text) = match version {
             Which::Version(number) => (
                 json!({ "version": now, "restored": number }),
-                format!("{to}: version {number} is back{as_version}"),
+                format!("{to}: restored version {number}{as_version}"),
             ),
-            _ => (json!({ "version": now }), format!("{to} is back{as_version}")),
+            _ => (json!({ "version": now }), format!("restored {to}{as_version}")),
         };
         restored["access"] = report_effects(&access);
         console.told(&restored, &text);
         if takes_a_place {
-            output::remark(&format!(
-                "what was there before is kept: `coffer versions {to}` lists it"
-            ));
+            output::remark(&format!("the replaced content is kept; see `coffer versions {to}`"));
         }
         Ok(())
     }
@@ -125,9 +123,9 @@ impl Restore {
             let plan = session.restore_tree(remote, moment, preview, shown(true)).await?;
             let total = plan.added + plan.changed + plan.deleted;
             let ask = total > 0 && stdin().is_terminal() && !json;
-            if !ask || !output::asked(&format!("{}; do it?", sum(&plan)))? {
+            if !ask || !output::asked(&format!("{}; continue?", sum(&plan)))? {
                 let hint =
-                    if total > 0 { "\nnothing was changed; with --yes it is done" } else { "" };
+                    if total > 0 { "\nnothing was changed; pass --yes to apply" } else { "" };
                 console.told(&told(&plan, false), &format!("{}{hint}", sum(&plan)));
                 return Ok(());
             }
@@ -139,11 +137,11 @@ impl Restore {
             _ => session.status().await?.revision,
         };
         // Whoever interrupts it needs this.
-        output::remark(&format!("the revision before is @{before}"));
+        output::remark(&format!("revision before the restore: @{before}"));
         let done = session.restore_tree(remote, moment, mode, progress.clone()).await?;
         progress.progress.finish();
         let undo = format!("coffer restore --yes --at @{} {}", done.revision, self.path);
-        console.told(&told(&done, true), &format!("{}\nto undo it: {undo}", sum(&done)));
+        console.told(&told(&done, true), &format!("{}\nto undo: {undo}", sum(&done)));
         if done.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
 }
@@ -151,9 +149,9 @@ impl Restore {
 fn sum(report: &SetBack) -> String {
     let SetBack { added, changed, deleted, .. } = report;
     if added + changed + deleted + report.failed == 0 {
-        return "everything is as it was then".to_owned();
+        return "no changes since that time".to_owned();
     }
-    format!("{added} brought back, {changed} changed back, {deleted} to the trash")
+    format!("{added} restored, {changed} reverted, {deleted} moved to the trash")
 }
 
 fn told(report: &SetBack, applied: bool) -> serde_json::Value {

@@ -10,10 +10,10 @@ use crate::ui::path::path;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Trash {
-    /// Remote path; everything below it
+    /// The remote directory to search, recursively
     #[arg(default_value = "/")]
     path: String,
-    /// Also the former content of names that hold something else now
+    /// Include items whose path has since been reused
     #[arg(long)]
     replaced: bool,
 }
@@ -61,10 +61,11 @@ impl Trash {
                     ));
                 }
                 if !self.replaced {
-                    output::remark("what a name held before it was used again: `coffer trash --replaced`");
+                    output::remark("to include items whose path was reused, run `coffer trash --replaced`");
                 }
                 if !items.is_empty() {
-                    let how = "`coffer restore PATH` brings back what was deleted there last, `coffer restore --version @N PATH` any row";
+                    let how = "restore the latest item at a path with `coffer restore PATH`, or any listed item with \
+                     `coffer restore --version @N PATH`";
                     output::remark(how);
                 }
                 Ok(())

@@ -45,14 +45,14 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
         output::line(&line(id, at, is_known(id)));
     }
     if found.is_empty() {
-        output::remark("no cluster is announced on this network");
+        output::remark("no clusters found on the local network");
     }
     Ok(())
 }
 
 fn line(id: &ClusterId, at: &[Announcement], is_known: bool) -> String {
     let servers: Vec<&str> = at.iter().map(|it| it.at.as_str()).collect();
-    let known = if is_known { "  met before" } else { "" };
+    let known = if is_known { "  known" } else { "" };
     format!("{id}  {}{known}", servers.join(", "))
 }
 
@@ -70,7 +70,7 @@ fn by_cluster(found: Vec<Found>) -> BTreeMap<ClusterId, Vec<Announcement>> {
 /// Which cluster a user means who does not name a server.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArgs {
-    /// Where no server is named: use the cluster with this id that is found on the local network, and ask nothing
+    /// Without --server: use the cluster with this ID on the local network, without prompting
     #[arg(long, value_name = "ID")]
     cluster: Option<ClusterId>,
 }
@@ -129,7 +129,8 @@ impl ClusterArgs {
             output::remark(&format!("cluster {id} at {at}"));
             return Ok(engine);
         }
-        let detail = format!("cluster {id} is announced here, and nobody of it answers");
+        let detail =
+            format!("cluster {id} is announced on this network, but none of its gateways responds");
         Err(ClientError::Unavailable { detail }.into())
     }
 }
@@ -144,7 +145,7 @@ async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> 
     match timeout(ANSWER_WITHIN, connecting).await {
         Ok(Ok(engine)) => Some(engine),
         Ok(Err(error)) => {
-            tracing::debug!(%error, server = endpoint.server, "this cluster does not answer there");
+            tracing::debug!(%error, server = endpoint.server, "the cluster does not respond at this address");
             None
         }
         Err(_) => None,
@@ -153,24 +154,25 @@ async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> 
 
 /// Has a person compare the id of a cluster that was never met: whoever can announce one can make one.
 fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
-    let nothing = "say where the cluster is: --server host:port, or $COFFER_SERVER. None is announced on this network";
+    let nothing = "no server specified and no cluster found on the local network; pass --server HOST:PORT or set COFFER_SERVER";
     let Some((first, at)) = found.first_key_value() else {
         return Err(ClientError::Invalid { what: nothing.to_owned() }.into());
     };
     let lines: Vec<String> = found.iter().map(|(id, at)| line(id, at, false)).collect();
-    output::remark(&format!("announced on this network:\n  {}", lines.join("\n  ")));
+    output::remark(&format!("clusters on the local network:\n  {}", lines.join("\n  ")));
     if found.len() > 1 || !std::io::stdin().is_terminal() {
-        let what = "say which cluster you mean with --cluster ID, after you have compared its id with what its \
-                    administrator says"
-            .to_owned();
+        let what =
+            "confirm the cluster's ID with its administrator, then select it with --cluster ID"
+                .to_owned();
         return Err(ClientError::Invalid { what }.into());
     }
     let question = format!(
-        "Is {first} the id that the administrator of the cluster at {} has told you?",
+        "Does {first} match the ID given to you by the administrator of the cluster at {}?",
         at[0].at
     );
     if output::asked(&question)? {
         return Ok(*first);
     }
-    Err(ClientError::Invalid { what: "then nothing is sent there".to_owned() }.into())
+    Err(ClientError::Invalid { what: "cluster not confirmed; nothing was sent to it".to_owned() }
+        .into())
 }

@@ -19,7 +19,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Peers {
-    /// Go on, and tell who comes and goes
+    /// Keep running and report peers that go online or offline
     #[arg(short, long)]
     follow: bool,
 }
@@ -38,7 +38,9 @@ impl Peers {
             }
             peers.iter().map(peer_line).for_each(|line| output::line(&line));
             if incomplete {
-                output::remark("the cluster has just got another leader: some may be missing yet");
+                output::remark(
+                    "the cluster has just elected a new leader; the list may be incomplete",
+                );
             }
             Ok(())
         };

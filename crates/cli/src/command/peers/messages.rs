@@ -26,13 +26,13 @@ const LOOK_EVERY: Duration = Duration::from_secs(30);
 pub(crate) struct Send {
     /// A user or group
     to: String,
-    /// Local files, if every argument names one; otherwise the words of a text
+    /// Local files to send, or the text of a message if any argument is not a file
     #[arg(required = true)]
     what: Vec<String>,
-    /// Send the arguments as a text, even if they name files
+    /// Send the arguments as text, even if they name files
     #[arg(long, conflicts_with = "file")]
     text: bool,
-    /// Send the arguments as files or folders
+    /// Send the arguments as files or directories
     #[arg(long)]
     file: bool,
 }
@@ -45,7 +45,7 @@ impl Send {
                 let number =
                     session.send(&to, Outgoing::Text(&self.what.join(" ")), &Silent).await?;
                 let value = json!({ "to": to.as_str(), "kind": "text", "number": number });
-                console.told(&value, &format!("sent to {to} as a text"));
+                console.told(&value, &format!("message sent to {to}"));
                 return Ok(());
             }
             let one = async |file: &PathBuf| {
@@ -87,13 +87,14 @@ impl Send {
             return Ok(paths);
         }
         if all_exist && paths.iter().any(|path| path.is_file()) {
-            let what = "the arguments name both files and folders; use --file to send them, or --text to send their names";
+            let what = "the arguments name both files and directories; use --file to send them, or --text to send their names";
             return Err(ClientError::Invalid { what: what.to_owned() });
         }
         if let Some(path) = [&joined].into_iter().chain(&paths).find(|path| path.exists()) {
-            let kind = if path.is_dir() { "folder" } else { "file" };
+            let kind = if path.is_dir() { "directory" } else { "file" };
             output::remark(&format!(
-                "warning: sending a text, but '{}' is also a {kind}; use --file to send the {kind}, or --text to hide this warning",
+                "warning: sending as text, but '{}' is also a {kind}; use --file to send the {kind}, or --text to \
+                 hide this warning",
                 path.display()
             ));
         }
@@ -103,13 +104,13 @@ impl Send {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct InboxArgs {
-    /// Also messages that were shown before
+    /// Include messages that you have already read
     #[arg(short, long)]
     all: bool,
-    /// Only messages of this user, also if you have nothing to do with each other yet
+    /// Show only messages from this user, who may be a new sender
     #[arg(long, value_name = "USER")]
     from: Option<String>,
-    /// Go on, and show messages as they come
+    /// Keep running and show messages as they arrive
     #[arg(short, long, conflicts_with = "all")]
     follow: bool,
 }
@@ -157,7 +158,7 @@ async fn show_all(
         }
         show(console, &inbox);
         if wanted.is_all() && inbox.has_more {
-            output::remark("these are the latest; older ones are left out");
+            output::remark("showing only the most recent messages");
         }
         // What cannot be noted would come again and again.
         if !inbox.has_more || !inbox.is_noted || wanted.is_all() {
@@ -171,13 +172,12 @@ fn show(console: &Console, inbox: &Inbox) {
         console.show(&message_json(message), &message_line(message));
     }
     for (name, count) in &inbox.unknown {
-        let text = format!(
-            "{count} messages of {name}, with whom you have nothing to do yet: `coffer inbox --from {name}` shows them"
-        );
+        let text =
+            format!("{count} messages from new sender {name}: run `coffer inbox --from {name}`");
         output::remark(&text);
     }
     if !inbox.is_noted {
-        output::remark("it could not be noted that these were shown: they come again");
+        output::remark("could not mark these messages as read; they will be shown again");
     }
 }
 
@@ -210,7 +210,7 @@ fn message_line(message: &Message) -> String {
         Incoming::Text(text) => text.trim_end().replace('\n', "\n    "),
         Incoming::File { name, kind, bytes, .. } => {
             format!(
-                "[{name}{}, {}: `coffer receive` fetches it]",
+                "[{name}{}, {}: download with `coffer receive`]",
                 entry_mark(*kind),
                 size_text(*bytes)
             )
@@ -221,7 +221,7 @@ fn message_line(message: &Message) -> String {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Receive {
-    /// Into this directory
+    /// The destination directory
     #[arg(default_value = ".")]
     dir: PathBuf,
     /// Only files from this user, who may be a new sender

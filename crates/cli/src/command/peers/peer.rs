@@ -26,31 +26,31 @@ const CACHE_BYTES: u64 = 10 << 30;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Peer {
-    /// What this machine is called; its host name where this is left out
+    /// The name of this machine [default: its host name]
     #[arg(long, value_name = "NAME")]
     device: Option<String>,
-    /// Where other machines reach this one; a port that is taken is replaced by a free one
+    /// The listen address; a free port is used if this one is taken
     #[arg(long, value_name = "ADDRESS:PORT", default_value_t = SocketAddr::from(([0, 0, 0, 0], PORT)))]
     listen: SocketAddr,
-    /// Everybody who is logged in may see this machine. So it is anyway where registration needs an invite
+    /// Make this machine visible to all logged-in users (always the case on invite-only clusters)
     #[arg(long, conflicts_with = "hidden")]
     visible: bool,
-    /// Only you may see this machine, and it serves nobody else
+    /// Make this machine visible only to you, and serve no other users
     #[arg(long)]
     hidden: bool,
-    /// How much room chunks may take that you have read or stored; 10G, or a tenth of what is free, where this is left out
+    /// The maximum size of the chunk cache [default: 10G or a tenth of the free space]
     #[arg(long, value_name = "SIZE")]
     cache: Option<String>,
-    /// How much this machine gives each second, such as 2M
+    /// The upload limit per second, such as 2M
     #[arg(long, value_name = "SIZE")]
     upload_limit: Option<String>,
-    /// How much it fetches each second for the folders that it keeps copies of
+    /// The download limit per second for directories kept with --lend
     #[arg(long, value_name = "SIZE")]
     download_limit: Option<String>,
-    /// Keep whole sealed copies of folders, in so much room
+    /// Keep complete encrypted copies of directories, using up to this much space
     #[arg(long, value_name = "SIZE", requires = "folders")]
     lend: Option<String>,
-    /// The folders for --lend
+    /// The remote directories for --lend
     #[arg(requires = "lend")]
     folders: Vec<String>,
     /// Do not announce the cluster on the local network
@@ -72,7 +72,7 @@ impl Peer {
                 Ok(session) => session,
                 Err(ClientError::NotLoggedIn | ClientError::SessionExpired) => {
                     if !is_waiting {
-                        output::remark("waits until you log in: `coffer login`");
+                        output::remark("waiting for you to log in with `coffer login`");
                         is_waiting = true;
                     }
                     wait(&shutdown, LOGIN_EVERY).await;
@@ -99,7 +99,7 @@ impl Peer {
             match ended {
                 Ok(()) => {}
                 Err(PeerError::Client(ClientError::SessionExpired | ClientError::NotLoggedIn)) => {
-                    output::remark("the session has ended; waits until you log in again");
+                    output::remark("session expired or revoked; waiting for you to log in again");
                     is_waiting = true;
                     // Whoever logs in has another session.
                     while !shutdown.is_cancelled()
@@ -109,7 +109,7 @@ impl Peer {
                     }
                 }
                 Err(PeerError::Client(error)) if error.is_temporary() => {
-                    tracing::warn!(%error, "this machine is offline for a while");
+                    tracing::warn!(%error, "temporarily offline; retrying");
                     wait(&shutdown, AGAIN_AFTER).await;
                 }
                 Err(PeerError::Client(error)) => return Err(error.into()),
@@ -158,7 +158,7 @@ async fn tell_of_messages(session: Session, shutdown: Shutdown) {
             Ok(Some(event))
                 if event.event() == Event::Message && event.from != session.name().as_str() =>
             {
-                output::line(&format!("{} has sent a message: `coffer inbox`", event.from));
+                output::line(&format!("new message from {}: run `coffer inbox`", event.from));
             }
             Ok(_) => {}
             Err(_) => wait(&shutdown, AGAIN_AFTER).await,

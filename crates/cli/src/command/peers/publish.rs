@@ -24,7 +24,7 @@ const NAMES_SHOWN: usize = 20;
 pub(crate) struct Publish {
     /// A file or directory that you own or have the admin role for
     path: String,
-    /// What people read about it in a search
+    /// A description to show in search results
     #[arg(long = "description", alias = "about", value_name = "TEXT")]
     about: Option<String>,
     /// Move it instead of copying it
@@ -33,7 +33,7 @@ pub(crate) struct Publish {
     /// Replace a publication of the same name that came from another source
     #[arg(long)]
     replace: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long)]
     yes: bool,
 }
@@ -85,13 +85,13 @@ fn confirm() -> Result<()> {
     if is_agreed {
         return Ok(());
     }
-    let what = "nothing was published; --yes does it without asking".to_owned();
+    let what = "nothing was published; pass --yes to publish without confirmation".to_owned();
     Err(ClientError::Invalid { what }.into())
 }
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Unpublish {
-    /// Its name among what you have published, or its whole path
+    /// The publication's name or full path
     path: String,
 }
 
@@ -99,7 +99,8 @@ impl Unpublish {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let unpublish = async |session: &Session| {
             let gone = session.unpublish(&self.path).await?;
-            let text = format!("{gone} is not public any more; who has fetched it keeps it");
+            let text =
+                format!("unpublished {gone}; copies that were already downloaded are not affected");
             console.told(&json!({ "path": gone.exact() }), &text);
             Ok(())
         };
@@ -111,7 +112,7 @@ impl Unpublish {
 pub(crate) struct Search {
     /// Words to find in paths and descriptions, ignoring case and accents; without words, list all publications
     words: Vec<String>,
-    /// Go on, and tell what is new
+    /// Keep running and show new publications
     #[arg(short, long)]
     follow: bool,
 }
@@ -161,7 +162,7 @@ fn item_line(item: &Published) -> String {
     let about =
         if item.about.is_empty() { String::new() } else { format!("  {}", one_line(&item.about)) };
     format!(
-        "{}{}  {} in {} files, fetched by {}{about}",
+        "{}{}  {} in {} files, downloaded by {}{about}",
         item.path,
         entry_mark(item.kind),
         size_text(item.bytes),

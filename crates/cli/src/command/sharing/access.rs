@@ -13,10 +13,10 @@ use crate::ui::path::{path, user};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Access {
-    /// Remote path: who can open it, and why
+    /// Show who can access this remote path, and why
     #[arg(required_unless_present = "user")]
     path: Option<String>,
-    /// What this user can open of all that you administer
+    /// Show what this user can access among the items you administer
     #[arg(long, value_name = "USER", conflicts_with = "path")]
     user: Option<String>,
 }
@@ -46,7 +46,8 @@ impl Access {
                 if !items.is_empty() {
                     let who = who.as_deref().unwrap_or_default();
                     output::remark(&format!(
-                        "to end it: `coffer unshare PATH {who}`; for the home of a group, `coffer group remove GROUP {who}`"
+                        "to revoke access, run `coffer unshare PATH {who}`, or `coffer group remove GROUP {who}` \
+                         for a group's home"
                     ));
                 }
                 Ok(())
@@ -82,16 +83,16 @@ pub(crate) fn grant_line(grant: &AccessGrant) -> String {
         line.push_str(" (group)");
     }
     if grant.is_owner {
-        line.push_str(", whose home it is");
+        line.push_str(", owner");
     }
     if let Some(through) = &grant.through {
-        line.push_str(&format!(", by the list of {through}"));
+        line.push_str(&format!(", inherited from {through}"));
     }
     if let Some(until) = grant.until {
         line.push_str(&format!(", until {}", log_time_text(until.unix_ms())));
     }
     if grant.at_gateway {
-        line.push_str(", at a gateway");
+        line.push_str(", keys held by a gateway");
     }
     line
 }

@@ -16,30 +16,30 @@ use crate::ui::path::user;
 /// `coffer group`
 #[derive(Debug, Subcommand)]
 pub(crate) enum GroupCommand {
-    /// Make a group, with a home of its own at `/NAME`; you administer it
+    /// Create a group with the home `/NAME` and yourself as admin
     Create {
-        /// 2 to 32 of a-z, 0-9, `.`, `_`, `-`; no user has this name
+        /// The group name: 2 to 32 characters from a-z, 0-9, `.`, `_` and `-`; must not be a user name
         name: String,
-        /// The invite, where registration is not open: `coffer order invite` makes one
+        /// An invite from `coffer user invite`, if the cluster requires one
         #[arg(long, value_name = "INVITE", env = "COFFER_INVITE", hide_env_values = true)]
         invite: Option<String>,
     },
-    /// Add users to a group, or change whether they administer it
+    /// Add users to a group, or change their admin role
     Add {
-        /// The group
+        /// The group name
         group: String,
-        /// Who
+        /// The users to add
         #[arg(required = true)]
         users: Vec<String>,
-        /// They say who else is in it, and with whom its files are shared
+        /// Make them admins, who can manage members and share the group's files
         #[arg(long)]
         admin: bool,
     },
     /// Remove users from a group, and list the access that they keep in its home
     Remove {
-        /// The group
+        /// The group name
         group: String,
-        /// Who
+        /// The users to remove
         #[arg(required = true)]
         users: Vec<String>,
     },
@@ -47,15 +47,15 @@ pub(crate) enum GroupCommand {
     ///
     /// Its members must run this release or a later one: an older client cannot list its shares afterwards.
     Leave {
-        /// The group
+        /// The group name
         group: String,
     },
-    /// List who is in a group
+    /// List the members of a group
     Members {
-        /// The group
+        /// The group name
         group: String,
     },
-    /// List the groups that you are in
+    /// List your groups
     #[command(visible_alias = "ls")]
     List,
 }
@@ -73,7 +73,7 @@ impl GroupCommand {
                 session.create_group(&name, invite).await?;
                 console.told(
                     &json!({ "group": name.as_str(), "home": format!("/{name}") }),
-                    &format!("{name} was made; its files are in /{name}"),
+                    &format!("group {name} created with home /{name}"),
                 );
                 Ok(())
             }
@@ -163,7 +163,7 @@ fn member_json(member: &GroupMember) -> Value {
 }
 
 fn member_line(member: &GroupMember) -> String {
-    let at_gateway = if member.at_gateway { ", at a gateway" } else { "" };
+    let at_gateway = if member.at_gateway { ", keys held by a gateway" } else { "" };
     format!("{:<8} {}{at_gateway}", role(member.is_admin), member.user)
 }
 

@@ -17,19 +17,19 @@ use crate::ui::path::{path, user};
 pub(crate) struct Share {
     /// Remote path of a file or directory
     path: String,
-    /// With whom: a user or a group
+    /// The user or group to share with
     #[arg(required_unless_present = "restricted")]
     user: Option<String>,
-    /// What they may do: readers read, writers also change, admins also share [default: reader]
+    /// The role to grant: readers can read, writers can also modify, admins can also share [default: reader]
     #[arg(long, value_name = "ROLE", requires = "user")]
     role: Option<RoleName>,
-    /// Until when: `2026-12-31` (that day included), `14 days`, `18:00`
+    /// When access expires, such as `2026-12-31` (inclusive), `14 days` or `18:00`
     #[arg(long, value_name = "TIME", requires = "user")]
     until: Option<String>,
     /// Keep the user's current role and expiry unless --role or --until sets them
     #[arg(long, requires = "user")]
     keep: bool,
-    /// Whether only the people on this list have access, and not those of the directories above
+    /// Whether to block access inherited from parent directories
     #[arg(long, value_name = "YES|NO")]
     restricted: Option<YesNo>,
 }
@@ -113,7 +113,9 @@ impl Share {
             ));
         }
         if grant.at_gateway {
-            output::remark(&format!("{user} logs in at a gateway, which sees what {user} reads"));
+            output::remark(&format!(
+                "{user} logs in through a gateway, which can read everything {user} reads"
+            ));
         }
     }
 }

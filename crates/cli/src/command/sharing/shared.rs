@@ -11,7 +11,7 @@ use crate::ui::output::{self, entry_mark, log_time_text};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Shared {
-    /// What you have shared with others, and with whom
+    /// List what you have shared, and with whom
     #[arg(long)]
     by_me: bool,
 }

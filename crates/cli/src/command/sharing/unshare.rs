@@ -13,9 +13,9 @@ pub(crate) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Unshare {
-    /// Remote path that was shared
+    /// The shared remote path
     path: String,
-    /// Who loses access
+    /// The user or group to remove
     user: String,
 }
 
@@ -50,14 +50,14 @@ impl Unshare {
             let below = session.shared_with(&user).await?;
             let below = below.iter().filter(|item| path.contains(&item.path) && item.path != path);
             for item in below {
-                output::remark(&format!("{user} is still on the list of {}", item.path));
+                output::remark(&format!("{user} still has direct access to {}", item.path));
             }
             let through = still.and_then(|grant| grant.through).map(|path| path.to_string());
             let value =
                 json!({ "path": path.exact(), "user": user.as_str(), "still_through": through });
-            console.told(&value, &format!("{path}: {user} is off the list"));
+            console.told(&value, &format!("{path}: removed {user} from the access list"));
             if let Some(through) = through {
-                output::remark(&format!("{user} still has access by the list of {through}"));
+                output::remark(&format!("{user} still has access inherited from {through}"));
             } else if !is_still_in {
                 output::remark(REVOCATION_LIMIT);
             }

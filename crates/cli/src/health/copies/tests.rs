@@ -10,25 +10,25 @@ fn lost_chunks_are_not_called_repair() {
     let mut status = well();
     lacks(&mut status.nodes[0]);
     let fix = |status: &GetStatusResponse| copies(status)[0].fix.clone();
-    assert!(fix(&status).starts_with("it fetches them by itself; "));
+    assert!(fix(&status).starts_with("repair is automatic; "));
     lacks(&mut status.nodes[1]);
-    assert!(fix(&status).starts_with("it fetches them by itself; "), "the third has them");
+    assert!(fix(&status).starts_with("repair is automatic; "), "the third has them");
     status.nodes[2].reachable = false;
-    assert!(fix(&status).contains("from nodes that do not report now"), "{}", fix(&status));
+    assert!(fix(&status).contains("restart the unreachable nodes"), "{}", fix(&status));
     status.nodes[2].reachable = true;
     lacks(&mut status.nodes[2]);
     let told = fix(&status);
-    assert!(told.contains("no node has a good copy left") && !told.contains("by itself"), "{told}");
+    assert!(told.contains("no intact replica remains") && !told.contains("automatic"), "{told}");
     // Once the nodes have asked each other for all of them, it is said plainly, and once.
     status.nodes.iter_mut().for_each(|node| node.lost_chunks = 10);
     let [found] = &copies(&status)[..] else { panic!("{:?}", copies(&status)) };
     assert!(found.what.starts_with("10 chunks are lost: no storage node"), "{found:?}");
     assert!(found.fix.contains("`coffer check PATH`"), "{found:?}");
     status.nodes[1].missing_chunks = 12;
-    assert!(copies(&status)[1].what.ends_with("lacks 2 chunks, 2 of them found damaged"));
+    assert!(copies(&status)[1].what.ends_with("is missing 2 chunks, 2 of them corrupt"));
     check(
         |it| (it.nodes[0].missing_chunks, it.nodes[0].quarantined_chunks) = (4, 1),
-        &[(Level::Problem, "storage node 1 lacks 4 chunks, 1 of them found damaged", "by itself")],
+        &[(Level::Problem, "storage node 1 is missing 4 chunks, 1 of them corrupt", "automatic")],
     );
 }
 

@@ -1,7 +1,7 @@
 use super::*;
 use crate::health::tests::{NOW, check, process, well_and_telling};
 
-/// Goal: a certificate is warned of in time, one that is renewed by itself only once it should have been, and one
+/// Goal: a certificate is warned of in time, one that is automatic renewal failed only once it should have been, and one
 /// that does not tell its end never. Method: life and what is left, in days.
 #[test]
 fn certificates_are_warned_of_in_time() {
@@ -48,8 +48,8 @@ fn certificates_that_end_together_are_told_together() {
         },
         &[(
             Level::Warning,
-            "metadata member m1:1, metadata member m2:1, metadata member m3:1 and 4 others ends in 12 days",
-            "docs/status.md",
+            "metadata member m1:1, metadata member m2:1, metadata member m3:1 and 4 others expires in 12 days",
+            "coffer cluster renew-certs",
         )],
     );
     check(
@@ -61,7 +61,7 @@ fn certificates_that_end_together_are_told_together() {
                 (*start, *end) = (NOW - 33 * DAY_MS, NOW - 3 * DAY_MS);
             }
         },
-        &[(Level::Problem, "storage node n2:1 has ended 3 days ago", "renewed by itself")],
+        &[(Level::Problem, "storage node n2:1 expired 3 days ago", "automatic renewal failed")],
     );
 }
 

@@ -35,21 +35,21 @@ fn the_way_out_of_a_full_volume_fits_who_writes_to_it() {
         |it| it.nodes[2].process = Some(process(100 * GIB, 10 * GIB)),
         &[(
             Level::Warning,
-            "the volume of storage node n3:1 has 10.0 GiB left, 10 % of 100.0 GiB",
-            "enlarge its volume, or add a storage node (`coffer node add`), or delete files, which gives room 30 days",
+            "the volume of storage node n3:1 has 10.0 GiB free, 10% of 100.0 GiB",
+            "enlarge its volume, or add a storage node (`coffer node add`), or delete files, which frees space 30 days",
         )],
     );
     check(
         |it| it.members[1].process = Some(process(100 * GIB, GIB)),
         &[(
             Level::Problem,
-            "metadata member m2:1 has 1.0 GiB left",
-            "Deleted files give it none back",
+            "metadata member m2:1 has 1.0 GiB free",
+            "deleting files in Coffer frees no space there",
         )],
     );
     check(
         |it| it.gateway = Some(process(100 * GIB, GIB)),
-        &[(Level::Problem, "gateway that was asked", "audit log")],
+        &[(Level::Problem, "gateway in use", "audit log")],
     );
 }
 
@@ -67,7 +67,7 @@ fn one_volume_of_several_processes_is_one_matter() {
         &[(
             Level::Problem,
             "metadata member localhost:0, metadata member localhost:1, metadata member localhost:2, storage node \
-             localhost:9 has 4.0 GiB left",
+             localhost:9 has 4.0 GiB free",
             "node add",
         )],
     );

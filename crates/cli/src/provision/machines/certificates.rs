@@ -118,7 +118,7 @@ impl Known {
                 Ok(present) if present.peer().role() == role.name() => present,
                 Ok(present) => {
                     let whose = present.peer().role();
-                    self.faults.push(format!("{} is of a {whose} server", path.display()));
+                    self.faults.push(format!("{} belongs to a {whose} server", path.display()));
                     continue;
                 }
                 Err(error) => {
@@ -142,7 +142,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let mut record = Record::load(dir)?;
     let secret = dir.join("secret");
     let authority =
-        OneBoxCa::load(&secret).context("certificates are signed with the key there")?;
+        OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
     let Known { mut certificates, mut faults } = Known::find(dir)?;
     for ((_, role), present) in &mut certificates {
         if *role == Role::Gateway.name() {
@@ -162,13 +162,18 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
             }
             present.add_host(&machine.host);
         }
-        ensure!(is_known, "no certificate of a machine {} is in {}", machine.name, dir.display());
+        ensure!(
+            is_known,
+            "no certificate for machine {} in {}; check the name in --moved",
+            machine.name,
+            dir.display()
+        );
     }
     let mut until = None;
     let mut renewed = BTreeMap::<&str, Vec<&str>>::new();
     for ((machine, name), present) in &certificates {
         let role = Role::ALL.into_iter().find(|role| role.name() == *name);
-        let role = role.context("only roles were looked for")?;
+        let role = role.context("unknown server role")?;
         match authority.renew(present, LEAF_LIFE) {
             Ok(pem) => keep(dir, machine, role, &authority, &pem)?,
             Err(error) => {
@@ -193,14 +198,14 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let folder = dir.join(FOLDER);
     for name in &missing {
         output::remark(&format!(
-            "not renewed: machine {name}, of which no certificate is here. If it is in use, copy its \
-             <role>/tls/{CERTIFICATE_FILE} to {}/{name}/<role>/tls/, and renew again",
+            "not renewed: no certificate found for machine {name}. If it is in use, copy its \
+             <role>/tls/{CERTIFICATE_FILE} to {}/{name}/<role>/tls/ and renew again",
             folder.display()
         ));
     }
     let Some(until) = until else {
-        ensure!(faults.is_empty(), "no certificate was renewed; the reasons are named above");
-        bail!("no certificate of any machine is in {}", dir.display());
+        ensure!(faults.is_empty(), "no certificates were renewed; see the errors above");
+        bail!("no machine certificates found in {}; check --dir", dir.display());
     };
     let authority_end = authority.end().map_or(until, unix_ms);
     if global.json {
@@ -214,7 +219,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     }
     if authority_end <= until {
         output::remark(
-            "That is when the authority itself ends: make another one before, as docs/machines.md says.",
+            "warning: the CA itself expires at that time; rotate it before then (see `coffer admin ca --help`)",
         );
     }
     if faults.is_empty() { Ok(()) } else { Err(Partial.into()) }
@@ -231,9 +236,9 @@ fn founded_with(dir: &Path) -> Result<Vec<String>> {
 
 fn next_steps(folder: &Path, machines: &[&str], until: u64) -> String {
     format!(
-        "new certificates for {}, good until {}. Copy those of each machine over its folder:\n  \
-         scp -r {}/<machine>/* root@<its host>:/var/lib/coffer/\n\
-         Servers take them up within seconds; none has to be started again.",
+        "renewed the certificates of {}, valid until {}. Copy them to each machine:\n  \
+         scp -r {}/<machine>/* root@<host>:/var/lib/coffer/\n\
+         Servers reload them within seconds, without a restart.",
         machines.join(", "),
         output::log_time_text(until),
         folder.display(),

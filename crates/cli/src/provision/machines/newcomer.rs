@@ -31,19 +31,18 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     let taken = [home.clone(), dir.join(certificates::FOLDER).join(name)];
     if let Some(taken) = taken.iter().find(|path| path.exists()) {
         bail!(
-            "{} is there already, and of another machine: give the new one a name of its own, also where it \
-             takes the place of a lost one",
+            "{} already belongs to another machine; choose a new name, even when replacing a lost machine",
             taken.display()
         );
     }
     let secret = dir.join("secret");
     let authority =
-        OneBoxCa::load(&secret).context("certificates are signed with the key there")?;
+        OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
     let endpoint = endpoint(global, Some(dir))?;
     let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
     ensure!(
         cluster.cluster().to_string() == record.cluster,
-        "the server is of cluster {}, and {} of cluster {}",
+        "the server belongs to cluster {}, but {} belongs to cluster {}; check --server and --dir",
         cluster.cluster(),
         dir.display(),
         record.cluster
@@ -89,7 +88,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     }
     // From here on the folder is there.
     std::fs::rename(staged.keep(), &home)
-        .with_context(|| format!("cannot make {}", home.display()))?;
+        .with_context(|| format!("cannot create {}", home.display()))?;
     certificates::keep_all(dir, name, &home, &authority)?;
     let gateway = machine.at(port_of(Role::Gateway, port));
     if !record.gateways.is_empty() && !record.gateways.contains(&gateway) {
@@ -108,7 +107,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
 }
 
 fn copy_into(folder: &Path, file: &Path) -> Result<()> {
-    let name = file.file_name().context("it has a name")?;
+    let name = file.file_name().context("the path has no file name")?;
     let bytes = Zeroizing::new(
         std::fs::read(file).with_context(|| format!("cannot read {}", file.display()))?,
     );
@@ -118,18 +117,18 @@ fn copy_into(folder: &Path, file: &Path) -> Result<()> {
 fn next_steps(dir: &Path, machine: &Machine, with_member: bool) -> String {
     let (dir, Machine { name, host }) = (dir.display(), machine);
     let mut text = format!(
-        "Copy the folder to the new machine, and start its servers there as on the others:\n  \
+        "Copy the directory to the new machine and start its servers:\n  \
          scp -r {dir}/{name} root@{host}:/var/lib/coffer\n\n\
-         They wait until they are taken in:\n  \
+         Then add them to the cluster:\n  \
          coffer node add {name} --dir {dir}"
     );
     if with_member {
         text += &format!(
-            "\n  coffer member add {name} --dir {dir}     or, in the place of a lost one:\n  \
+            "\n  coffer member add {name} --dir {dir}     or, to replace a lost member:\n  \
              coffer member replace <lost machine> {name} --dir {dir}"
         );
     }
     text + &format!(
-        "\n\nThen remove {dir}/{name}: copied again it would lose what the machine has."
+        "\n\nFinally, delete {dir}/{name}: copying it again would overwrite the machine's data."
     )
 }

@@ -69,19 +69,19 @@ impl Record {
         let path = dir.join(MACHINES_FILE);
         if dir.join(CLUSTER_FILE).exists() {
             bail!(
-                "{} is of a `coffer dev` cluster, which sees to all of this itself",
+                "{} contains a `coffer dev` cluster, which manages its own servers and certificates",
                 dir.display()
             );
         }
         if !path.exists() {
             bail!(
-                "{} has no cluster that `coffer found` made; name its folder with --dir",
+                "{} was not created by `coffer cluster init`; pass the cluster directory with --dir",
                 dir.display()
             );
         }
         let text =
             std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        serde_json::from_slice(&text).with_context(|| format!("{} is damaged", path.display()))
+        serde_json::from_slice(&text).with_context(|| format!("{} is corrupt", path.display()))
     }
 
     pub(super) fn save(&self, dir: &Path) -> Result<()> {
@@ -108,7 +108,7 @@ impl Record {
     /// The machine of this name that was made by `coffer found --add`.
     pub(crate) fn added(&self, name: &str) -> Result<&Added> {
         self.added.get(name).with_context(|| {
-            format!("{name} is no machine that `coffer found --add` has made the folder of")
+            format!("unknown machine {name}; prepare it with `coffer cluster add-machine`")
         })
     }
 }

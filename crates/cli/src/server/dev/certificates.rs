@@ -29,7 +29,7 @@ pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
             Ok(half) if half > now => next = next.min(half),
             Ok(_) => {}
             Err(error) => output::remark(&format!(
-                "the certificate of {} cannot be renewed: {}",
+                "cannot renew the certificate of {}: {}",
                 process.name,
                 output::chain(&error)
             )),

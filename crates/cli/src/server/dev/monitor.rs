@@ -47,7 +47,8 @@ pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
     for (name, text) in files {
         let path = folder.join(name);
         let parent = path.parent().unwrap_or(&folder);
-        fs::create_dir_all(parent).with_context(|| format!("cannot make {}", parent.display()))?;
+        fs::create_dir_all(parent)
+            .with_context(|| format!("cannot create {}", parent.display()))?;
         write_atomically(&path, text.as_bytes(), MODE)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }

@@ -37,7 +37,7 @@ fn the_cli_and_the_api_have_the_same_effects() {
         alice("send bob a.jpg b.jpg", 0);
         alice("send nobody a.jpg b.jpg", 3);
         alice("send bob a.jpg album", 11);
-        assert!(alice("send bob album", 0).contains("is also a folder"));
+        assert!(alice("send bob album", 0).contains("is also a directory"));
         alice("send bob --file album", 0);
         alice("group create team", 0);
         alice("group add team bob", 0);
@@ -63,7 +63,7 @@ fn the_cli_and_the_api_have_the_same_effects() {
         peers.publish(with_token(&carol, request.clone())).await.unwrap();
         get(&channel, &bob, "/carol/public/d/f").await.unwrap();
         alice("cat /carol/public/d/f", 0);
-        assert!(alice("search carol", 0).contains("fetched by 2"));
+        assert!(alice("search carol", 0).contains("downloaded by 2"));
         put(&channel, &carol, "/carol/d", "another item").await.unwrap();
         let rejected = peers.publish(with_token(&carol, request.clone())).await.unwrap_err();
         assert_eq!(reason(&rejected), "FILE_EXISTS");

@@ -74,7 +74,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     assert_eq!(desk.key("third").1, third_key);
 
     let (code, _, said) = desk.run_as(&second, &["order", "quota", "1M"]);
-    assert!(code == Some(1) && said.contains("no administrator's"), "{code:?} {said}");
+    assert!(code == Some(1) && said.contains("not an administrator key"), "{code:?} {said}");
     desk.done_as(&first, &["admin", "add", &second_key]);
     desk.done_as(&first, &["admin", "add", &third_key, "--quorum", "2"]);
     let (_, list, _) = desk.run(&["admin", "list", "--json"]);
@@ -92,9 +92,9 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     let (code, _, said) = desk.submit(&node);
     assert!(code == Some(6) && said.contains("1 of 2 administrators"), "{code:?} {said}");
     let (code, _, said) = desk.run_as(&second, &["admin", "sign", &node, "--yes"]);
-    assert!(code == Some(6) && said.contains("signed this already"), "{code:?} {said}");
+    assert!(code == Some(6) && said.contains("has already signed"), "{code:?} {said}");
     let (code, out, said) = desk.run_as(&third, &["admin", "sign", &node]);
-    assert!(code == Some(1) && out.contains("is taken in"), "not asked: {code:?} {out}{said}");
+    assert!(code == Some(1) && out.contains("add storage node"), "not asked: {code:?} {out}{said}");
     let shown = desk.done_as(&third, &["admin", "sign", &node, "--yes"]);
     assert!(shown.contains("storage node") && shown.contains(&second_key), "{shown}");
     let (code, _, said) = desk.submit(&node);
@@ -105,7 +105,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     })
     .unwrap();
     let (code, _, said) = desk.submit(&node);
-    assert!(code == Some(5) && said.contains("in force already"), "{code:?} {said}");
+    assert!(code == Some(5) && said.contains("already been applied"), "{code:?} {said}");
     // A layout takes one administrator.
     desk.done_as(&third, &["layout", "apply"]);
 
@@ -134,7 +134,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     bytes[at] ^= 1;
     std::fs::write(&changed, bytes).unwrap();
     let (code, _, said) = desk.run_as(&second, &["admin", "sign", &changed, "--yes"]);
-    assert!(code == Some(11) && said.contains("other bytes"), "{code:?} {said}");
+    assert!(code == Some(11) && said.contains("does not match this proposal"), "{code:?} {said}");
 
     // The third signs an order and is taken out before it is submitted.
     desk.done_as(&third, &["admin", "sign", &retention, "--yes"]);
@@ -142,7 +142,7 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     // The third has signed the layout, so another one has to first.
     let args = ["admin", "remove", &third_key[..12], "--sign-to", &removal];
     let (code, _, said) = desk.run_as(&first, &args);
-    assert!(code == Some(1) && said.contains("layout apply --anew"), "{code:?} {said}");
+    assert!(code == Some(1) && said.contains("layout apply --re-sign"), "{code:?} {said}");
     desk.done_as(&second, &["layout", "apply", "--anew", "--wait"]);
     assert_eq!(desk.run_as(&first, &args).0, Some(16));
     desk.done_as(&second, &["admin", "sign", &removal, "--yes"]);
@@ -154,11 +154,11 @@ fn two_of_three_administrators_change_what_none_of_them_can_alone() {
     let (code, _, said) = desk.submit(&retention);
     assert!(code == Some(6) && said.contains("1 of 2 administrators"), "{code:?} {said}");
     let (code, _, said) = desk.run_as(&third, &["admin", "sign", &retention, "--yes"]);
-    assert!(code == Some(1) && said.contains("no administrator's"), "{code:?} {said}");
+    assert!(code == Some(1) && said.contains("not an administrator key"), "{code:?} {said}");
     let (code, _, said) = desk.run_as(&first, &["admin", "sign", &stale, "--yes"]);
-    assert!(code == Some(5) && said.contains("make it again"), "{code:?} {said}");
+    assert!(code == Some(5) && said.contains("create a new proposal"), "{code:?} {said}");
     let shown = desk.done_as(&second, &["admin", "sign", &retention, "--yes"]);
-    assert!(shown.contains("does not count"), "{shown}");
+    assert!(shown.contains("not an administrator; ignored"), "{shown}");
     let (code, _, said) = desk.submit(&retention);
     assert_eq!(code, Some(0), "{said}");
     assert_eq!(desk.cluster.status("alice").unwrap()["retention_ms"], 86_400_000);

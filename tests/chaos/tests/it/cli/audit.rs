@@ -176,9 +176,9 @@ fn what_is_missing_from_an_answer_is_said() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     for (option, value, told) in [
-        ("--action", "delete", "`delete` is no action"),
-        ("--trace", "7", "`7` is no trace"),
-        ("--until", "1990-01-01", "--until is not after --since"),
+        ("--action", "delete", "unknown audit action `delete`"),
+        ("--trace", "7", "invalid trace ID `7`"),
+        ("--until", "1990-01-01", "--until must be later than --since"),
     ] {
         let refused = cluster.run("alice", &["audit", "log", option, value]).unwrap();
         let text = String::from_utf8(refused.stderr).unwrap();
@@ -198,7 +198,7 @@ fn what_is_missing_from_an_answer_is_said() {
     let named = wait_for("the member that is missing", || {
         let checked = verify();
         let text = String::from_utf8(checked.stderr)?;
-        Ok((checked.status.code() == Some(9) && text.contains("it is not reached")).then_some(()))
+        Ok((checked.status.code() == Some(9) && text.contains(": unreachable")).then_some(()))
     });
     cluster.signal("metadata-2", Signal::CONT).unwrap();
     named.unwrap();

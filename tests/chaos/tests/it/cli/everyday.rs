@@ -113,7 +113,7 @@ fn the_folder_of_a_cluster_can_be_moved() {
         let mut second = Command::new(coffer_binary().unwrap());
         let second = second.args(["dev", "--dir"]).arg(work.path().join(name)).output().unwrap();
         let told = String::from_utf8(second.stderr).unwrap();
-        assert!(told.contains("another `coffer dev` already runs in"), "{told}");
+        assert!(told.contains("another `coffer dev` is already running in"), "{told}");
         let pid = Pid::from_raw(i32::try_from(dev.id()).unwrap()).unwrap();
         // It may have ended by itself.
         let _ = kill_process(pid, Signal::INT);
@@ -240,7 +240,7 @@ fn nightly_runs_tell_what_they_pass_over() {
     };
     cluster.coffer("alice", &["mkdir", "-p", "/alice/home/cache"]).unwrap();
     let told = sync(&[&[source, "/alice/home"], &chosen[..]].concat());
-    assert!(told.contains("socket: passed over"), "{told}");
+    assert!(told.contains("socket: skipped"), "{told}");
     let stored = cluster.coffer("alice", &["find", "/alice/home"]).unwrap();
     let expected = ["", "/cache", "/docs", "/link"].map(|path| format!("/alice/home{path}"));
     let stored: BTreeSet<&str> = stored.lines().collect();
@@ -280,7 +280,7 @@ fn a_file_that_changes_while_it_is_read_is_named() {
     let put = || cluster.run("alice", &["put", path.to_str().unwrap(), "/alice/database"]).unwrap();
     let told = |output: &std::process::Output| {
         assert!(output.status.success(), "{output:?}");
-        String::from_utf8_lossy(&output.stderr).contains("changed while it was read")
+        String::from_utf8_lossy(&output.stderr).contains("changed while it was being read")
     };
     assert!(!told(&put()));
     let is_stored = AtomicBool::new(false);
@@ -320,7 +320,7 @@ fn waits_and_ended_sessions_are_explained() {
     assert_eq!(refused.status.code(), Some(8), "{refused:?}");
     let looked = cluster.run("elsewhere", &["doctor"]).unwrap();
     let told = String::from_utf8(looked.stdout).unwrap();
-    assert!(told.contains("does not take the session of alice"), "{told}");
+    assert!(told.contains("rejected the session of alice"), "{told}");
     assert!(cluster.run("alice", &["ls", "/alice"]).unwrap().status.success());
 
     cluster.stop().unwrap();
@@ -350,7 +350,7 @@ fn a_gateway_that_is_not_trusted_ends_no_wait_for_another() {
     };
     let refused = list(&foreign.address).wait_with_output().unwrap();
     let told = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && told.contains("certificate authority"), "{told}");
+    assert!(!refused.status.success() && told.contains("the cluster's CA certificate"), "{told}");
 
     cluster.stop_process("gateway").unwrap();
     let mut waiting = list(&format!("{},{}", foreign.address, cluster.address));

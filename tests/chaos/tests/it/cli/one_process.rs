@@ -32,7 +32,7 @@ fn a_cluster_in_one_process_keeps_everything() {
         assert!(fs::read(&copy).unwrap() == content);
     }
     wait_for("everything to be well", || {
-        Ok(cluster.coffer("alice", &["status"])?.starts_with("everything is well").then_some(()))
+        Ok(cluster.coffer("alice", &["status"])?.starts_with("healthy: ").then_some(()))
     })
     .unwrap();
 }

@@ -22,7 +22,7 @@ fn an_invite_lets_one_user_in_and_a_quota_bounds_what_users_store() {
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     // The administrator's key is needed, and a key that is not the cluster's is refused.
     let (code, said) = refused(&cluster, "mallory", &["order", "retention", "0s"]);
-    assert!(code == Some(1) && said.contains("the administrator's key"), "{said}");
+    assert!(code == Some(1) && said.contains("an administrator key is required"), "{said}");
 
     // Each order counts for the very next registration.
     for early in ["dan", "eve", "fay"] {

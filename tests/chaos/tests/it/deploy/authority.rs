@@ -206,7 +206,7 @@ impl Release {
         let mut told = String::new();
         let well = wait_for("everything to be well", || {
             told = String::from_utf8_lossy(&self.run(&["status"]).stdout).into_owned();
-            Ok(told.starts_with("everything is well").then_some(()))
+            Ok(told.starts_with("healthy: ").then_some(()))
         });
         well.unwrap_or_else(|error| panic!("{error}: {told}"));
     }
@@ -246,11 +246,11 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     for name in MEMBERS.iter().chain(&NODES[..2]).chain(&["gateway"]) {
         release.start(name);
     }
-    release.wait_for_log("gateway", "this process waits for the authority");
+    release.wait_for_log("gateway", "waiting for the authority");
     release.start("authority");
     release.wait_for_log(
         "metadata-0",
-        &format!("founded when these are there: [\\\"{}", release.address("storage-2")),
+        &format!("bootstrap is waiting for these servers: [\\\"{}", release.address("storage-2")),
     );
     // One that starts again while all wait applies again.
     release.kill("authority");
@@ -277,7 +277,7 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     release.start("authority");
     release.kill("storage-1");
     release.start("storage-1");
-    release.wait_for_log("authority", "a process brought them");
+    release.wait_for_log("authority", "lost records from an enrolling server");
     assert_eq!(release.cluster(), founded, "there is one cluster for ever");
 
     // Lost volumes are replaced under the standing policy, the first member's too.
@@ -288,7 +288,7 @@ fn a_cluster_founds_itself_and_outlives_lost_volumes() {
     let unreached = format!("address={:?}", release.address("metadata-0"));
     wait_for("another member to say where it does not answer", || {
         let told = release.log("metadata-1");
-        let mut lines = told.lines().filter(|line| line.contains("a member cannot be reached"));
+        let mut lines = told.lines().filter(|line| line.contains("a member is unreachable"));
         Ok(lines.any(|line| line.contains(&unreached)).then_some(()))
     })
     .unwrap();

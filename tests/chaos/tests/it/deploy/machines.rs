@@ -115,9 +115,7 @@ impl Machines {
     pub(crate) fn wait_until_well(&self) {
         wait_for("everything to be well", || {
             let told = self.run(&["status"]);
-            Ok(String::from_utf8_lossy(&told.stdout)
-                .starts_with("everything is well")
-                .then_some(()))
+            Ok(String::from_utf8_lossy(&told.stdout).starts_with("healthy: ").then_some(()))
         })
         .unwrap();
     }
@@ -285,7 +283,7 @@ fn machines_that_have_all_moved_find_each_other() {
 }
 
 /// Goal: what cannot become a cluster is refused before anything is written. Method: bad calls, each by its
-/// reason; and a folder that has a cluster already.
+/// reason; and a folder that already contains a cluster.
 #[test]
 fn a_cluster_that_cannot_be_is_not_founded() {
     let work = tempfile::tempdir().unwrap();
@@ -302,12 +300,12 @@ fn a_cluster_that_cannot_be_is_not_founded() {
     for (machines, reason) in [
         (&[][..], "--machine"),
         (&["one"], "NAME=HOST"),
-        (&["one=10.0.0.1"], "too few"),
-        (&["one=10.0.0.1", "one=10.0.0.2"], "one name or host"),
-        (&["one=10.0.0.1", "two=10.0.0.1"], "one name or host"),
-        (&["../one=10.0.0.1", "two=10.0.0.2"], "cannot name a machine's folder"),
-        (&["secret=10.0.0.1", "two=10.0.0.2"], "cannot name a machine's folder"),
-        (&["one=10.0.0.1/8", "two=10.0.0.2"], "neither a host name nor an IP address"),
+        (&["one=10.0.0.1"], "at least two machines"),
+        (&["one=10.0.0.1", "one=10.0.0.2"], "a unique name and host"),
+        (&["one=10.0.0.1", "two=10.0.0.1"], "a unique name and host"),
+        (&["../one=10.0.0.1", "two=10.0.0.2"], "invalid or reserved machine name"),
+        (&["secret=10.0.0.1", "two=10.0.0.2"], "invalid or reserved machine name"),
+        (&["one=10.0.0.1/8", "two=10.0.0.2"], "not a valid host name or IP address"),
     ] {
         let (founded, told) = found(machines);
         assert!(!founded && told.contains(reason), "{machines:?}: {told}");
@@ -316,7 +314,7 @@ fn a_cluster_that_cannot_be_is_not_founded() {
     let (founded, told) = found(&["one=fd00::1", "two=two.example", "three=10.0.0.3"]);
     assert!(founded, "{told}");
     let (founded, told) = found(&["four=10.0.0.4", "five=10.0.0.5"]);
-    assert!(!founded && told.contains("has a cluster already"), "{told}");
+    assert!(!founded && told.contains("already contains a cluster"), "{told}");
     // What is asked of a cluster that is there, or is not, is refused as quickly.
     let asked = |dir: &Path, args: &[&str]| {
         let mut command = Command::new(coffer_binary().unwrap());
@@ -324,12 +322,12 @@ fn a_cluster_that_cannot_be_is_not_founded() {
         (output.status.success(), String::from_utf8(output.stderr).unwrap())
     };
     for (dir, args, reason) in [
-        (work.path(), &["--renew"][..], "has no cluster"),
-        (work.path(), &["--add", "four=10.0.0.4"], "has no cluster"),
+        (work.path(), &["--renew"][..], "was not created by `coffer cluster init`"),
+        (work.path(), &["--add", "four=10.0.0.4"], "was not created by `coffer cluster init`"),
         (&dir, &["--renew", "--machine", "one=10.0.0.1"], "cannot be used with"),
         (&dir, &["--member"], "--add"),
-        (&dir, &["--add", "layout=10.0.0.4"], "cannot name a machine's folder"),
-        (&dir, &["--add", "two=10.0.0.4"], "a name of its own"),
+        (&dir, &["--add", "layout=10.0.0.4"], "invalid or reserved machine name"),
+        (&dir, &["--add", "two=10.0.0.4"], "choose a new name"),
     ] {
         let (done, told) = asked(dir, args);
         assert!(!done && told.contains(reason), "{args:?}: {told}");
@@ -339,6 +337,9 @@ fn a_cluster_that_cannot_be_is_not_founded() {
     let mut dev = Command::new(coffer_binary().unwrap());
     let dev = dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(&dir).output().unwrap();
     let told = String::from_utf8(dev.stderr).unwrap();
-    assert!(!dev.status.success() && told.contains("coffer found"), "{told}");
+    assert!(
+        !dev.status.success() && told.contains("contains a cluster from `coffer cluster init`"),
+        "{told}"
+    );
     assert!(fs::read(dir.join("descriptor")).unwrap() == descriptor);
 }

@@ -63,7 +63,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
         String::from_utf8(renewed.stderr).unwrap()
     };
     let told = renew();
-    assert!(told.contains("not renewed: machine three"), "{told}");
+    assert!(told.contains("not renewed: no certificate found for machine three"), "{told}");
     for role in ROLES {
         let to = certificate(&kept.join("three"), role);
         fs::create_dir_all(to.parent().unwrap()).unwrap();

@@ -71,7 +71,7 @@ fn lost_chunks_are_told_and_lead_to_their_file() {
         Ok(page.contains("1 chunks are lost").then_some(page))
     })
     .unwrap();
-    assert!(page.contains("coffer check PATH") && !page.contains("by itself"), "{page}");
+    assert!(page.contains("coffer check PATH") && !page.contains("automatic"), "{page}");
     let log = |args: &[&str]| {
         let args = [&["audit", "log", "--action", "lose_chunk", "--json"], args].concat();
         wait_for("the loss to be written down", || {

@@ -15,13 +15,13 @@ fn a_lost_node_is_seen_and_named() {
     let coffer = |args: &[&str]| cluster.coffer("alice", args).unwrap();
     // Nobody has to be logged in to look.
     let well = coffer(&["doctor"]);
-    assert!(well.contains("nothing is wrong"), "{well}");
+    assert!(well.contains("no problems found"), "{well}");
     coffer(&["register", "alice"]);
     let told: Value = serde_json::from_str(&coffer(&["doctor", "--json"])).unwrap();
     assert_eq!(told["well"], true, "{told}");
     assert!(check(&told, "session")["detail"].as_str().unwrap().starts_with("alice, until"));
     let page = coffer(&["status"]);
-    assert!(page.starts_with("everything is well"), "{page}");
+    assert!(page.starts_with("healthy: "), "{page}");
     let status = cluster.status("alice").unwrap();
     assert_eq!(status["well"], true, "{status}");
     assert!(status["nodes"][0]["quarantined_chunks"].is_u64(), "{status}");
@@ -32,7 +32,7 @@ fn a_lost_node_is_seen_and_named() {
         assert!(value.is_array() || value["nodes"].is_array(), "{value}");
     }
     assert!(coffer(&["repair", "status"]).starts_with("nothing to repair"));
-    assert!(coffer(&["scrub", "status"]).starts_with("no damaged chunk"));
+    assert!(coffer(&["scrub", "status"]).starts_with("no corrupt chunks"));
     let version = coffer(&["version"]);
     assert_eq!(version.lines().count(), 2, "{version}");
     assert!(version.starts_with("coffer ") && version.contains("\ncluster "), "{version}");
@@ -48,7 +48,7 @@ fn a_lost_node_is_seen_and_named() {
     let nodes = check(&told, "storage nodes");
     assert_eq!(nodes["state"], "problem", "{told}");
     let problem = &nodes["problems"][0];
-    assert!(problem["what"].as_str().unwrap().contains("does not report"), "{told}");
+    assert!(problem["what"].as_str().unwrap().contains("is unreachable"), "{told}");
     assert!(problem["fix"].as_str().unwrap().contains("coffer storage"), "{told}");
     assert_eq!(check(&told, "metadata members")["state"], "ok", "{told}");
     let page = coffer(&["status"]);

@@ -53,43 +53,41 @@ fn every_change_of_a_descriptor_has_its_line() {
             assert!(line.contains(part), "{line} has no {part}");
         }
     };
-    check(&|_| {}, &["nothing but its number"]);
-    check(&|next| next.suite = 2, &["the suite or the nonce"]);
-    check(&|next| next.nonce = [1; 16], &["the suite or the nonce"]);
-    check(&|next| next.authority = vec![2], &["the certificate authority is another"]);
+    check(&|_| {}, &["no changes except the descriptor number"]);
+    check(&|next| next.suite = 2, &["the cipher suite or nonce"]);
+    check(&|next| next.nonce = [1; 16], &["the cipher suite or nonce"]);
+    check(&|next| next.authority = vec![2], &["change the certificate authority"]);
     check(
         &|next| next.administrators[0] = key(3),
         &[
-            "administrator 0101",
-            "0303030303030303030303030303030303030303030303030303030303030303 becomes",
+            "remove administrator 0101",
+            "add administrator 0303030303030303030303030303030303030303030303030303030303030303",
         ],
     );
     check(
         &|next| next.administrators.truncate(1),
-        &["administrator 0202", "1 of 1 administrators have to sign (now: 1 of 2)"],
+        &["remove administrator 0202", "1 of 1 administrators must sign (now: 1 of 2)"],
     );
-    check(&|next| next.quorum = 2, &["2 of 2 administrators have to sign (now: 1 of 2)"]);
-    check(
-        &|next| next.members[0].id = MemberId::from_u64(7),
-        &["at \"one:1\" is taken out", "at \"one:1\" is taken in"],
-    );
-    check(&|next| next.members[0].address = "x\ny".into(), &["at \"x\\ny\" (now: \"one:1\")"]);
-    check(&|next| next.nodes.truncate(1), &["storage node 0202"]);
+    check(&|next| next.quorum = 2, &["2 of 2 administrators must sign (now: 1 of 2)"]);
+    check(&|next| next.members[0].id = MemberId::from_u64(7), &["remove member ", "add member "]);
+    check(&|next| next.members[0].id = MemberId::from_u64(7), &["at \"one:1\" (key "; 2]);
+    check(&|next| next.members[0].address = "x\ny".into(), &["to \"x\\ny\" (now: \"one:1\")"]);
+    check(&|next| next.nodes.truncate(1), &["remove storage node 0202"]);
     check(
         &|next| {
             next.nodes.push(StorageNode { id: NodeId::from_bytes([3; 16]), ..now.nodes[0].clone() })
         },
-        &["is taken in (zone none, weight 1"],
+        &["add storage node 03030303030303030303030303030303 (zone none, weight 1"],
     );
-    check(&|next| next.nodes[1].zone = "b".into(), &["is in zone \"b\" (now: none)"]);
-    check(&|next| next.nodes[1].weight = 0, &["has weight 0 (now: 1)"]);
-    check(&|next| next.cosigners.clear(), &["cosigner 0505"]);
+    check(&|next| next.nodes[1].zone = "b".into(), &["to zone \"b\" (now: none)"]);
+    check(&|next| next.nodes[1].weight = 0, &["to 0 (now: 1)"]);
+    check(&|next| next.cosigners.clear(), &["remove cosigner 0505"]);
     let policy = ReplacementPolicy { silent_ms_min: 60_000, join_token: Hash::from_bytes([6; 32]) };
     check(
         &|next| next.replacement = Some(policy.clone()),
-        &["silent for 1 m, by who has the token with the hash 0606"],
+        &["unreachable for 1 m, using the join token with hash 0606"],
     );
-    check(&|next| next.open_registration = false, &["only who has an invite"]);
+    check(&|next| next.open_registration = false, &["require an invite"]);
 }
 
 /// Goal: an order is told with what stands now. Method: one of each.
@@ -109,7 +107,7 @@ fn an_order_is_told_beside_what_stands() {
     let text = told(Decision::Quota { home: Some(home), bytes: Some(5 << 20) }, Some("alice"));
     assert!(text.contains("alice") && text.contains("5 MiB (5242880 bytes)"), "{text}");
     let text = told(Decision::Quota { home: None, bytes: None }, None);
-    assert!(text.contains("use without a limit (now: 1.0 GiB (1073741824 bytes))"), "{text}");
+    assert!(text.contains("quota to unlimited (now: 1.0 GiB (1073741824 bytes))"), "{text}");
     let expires = LogTime::from_unix_ms(0);
     let text = told(Decision::Invite { invite: Hash::from_bytes([7; 32]), expires }, None);
     assert!(text.contains("0707") && text.contains("1970-01-01"), "{text}");

@@ -204,7 +204,7 @@ where
 async fn reach(mut server: Server) -> Server {
     let found = within("name resolution", lookup_host(server.address.clone())).await;
     let found = found.map(Iterator::collect::<Vec<_>>).and_then(|found| {
-        if found.is_empty() { Err("there is none".to_owned()) } else { Ok(found) }
+        if found.is_empty() { Err("no addresses found".to_owned()) } else { Ok(found) }
     });
     server.resolved = Some(found.as_ref().map(|_| ()).map_err(Clone::clone));
     if let Ok(found) = found {
@@ -248,7 +248,7 @@ async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told,
     let answered = match answer {
         Err(status) => Err(one_line(status.message()).into_owned()),
         Ok(answer) if is_of(&answer.descriptor, cluster) => Ok(answer.version),
-        Ok(_) => Err("it belongs to another cluster".to_owned()),
+        Ok(_) => Err("it belongs to a different cluster".to_owned()),
     };
     let is_expected = answered.is_ok();
     server.answered = Some(answered);
@@ -309,6 +309,6 @@ async fn within<T>(
 ) -> Result<T, String> {
     match tokio::time::timeout(CONNECT_WITHIN, work).await {
         Ok(done) => done.map_err(|error| error.to_string()),
-        Err(_) => Err(format!("{what} took more than {} s", CONNECT_WITHIN.as_secs())),
+        Err(_) => Err(format!("{what} timed out after {} s", CONNECT_WITHIN.as_secs())),
     }
 }

@@ -50,10 +50,10 @@ fn each_fault_is_found_where_it_is() {
     let rows: &[(Harm, &[(&str, &str)])] = &[
         (|_| {}, &[]),
         (|it| it.session = Login::No, &[]),
-        (|it| it.session = Login::Until("alice".into(), NOW), &[("session", "is over")]),
+        (|it| it.session = Login::Until("alice".into(), NOW), &[("session", "has expired")]),
         (|it| it.session = Login::Refused("others may read it".into()), &[("session", "others")]),
-        (|it| it.memory.1 = false, &[("memory file system", "not in memory")]),
-        (|it| it.state.1 = Some(0o40777), &[("local state", "others may change")]),
+        (|it| it.memory.1 = false, &[("memory file system", "not a memory file system")]),
+        (|it| it.state.1 = Some(0o40777), &[("local state", "writable by other users")]),
         (|it| it.state.1 = None, &[]),
         (|it| it.servers[0].answered = Some(Ok("1.3.0".into())), &[]),
         (|it| it.now_ms = NOW - 1_000_000, &[("clock", "clock is 17 min behind the cluster's")]),
@@ -99,20 +99,24 @@ fn the_wrong_one_of_several_gateways_is_named() {
         (
             |it| it.resolved = Some(Err("no such name".into())),
             "server address",
-            "two:1 leads to no",
+            "cannot resolve two:1",
         ),
         (|it| it.connected = Some(Err("refused".into())), "connection", "two:1: refused"),
         (
             |it| it.shown = Some(Err(ShownError::Ended)),
             "TLS and cluster",
-            "two:1 is not trusted: its certificate has ended",
+            "two:1 is not trusted: its certificate has expired",
         ),
         (
             |it| it.shown = Some(Err(ShownError::OtherName)),
             "TLS and cluster",
-            "two:1 is not trusted: its certificate is not for this name",
+            "two:1 is not trusted: its certificate is not valid for this name",
         ),
-        (|it| it.answered = Some(Err("it is busy".into())), "TLS and cluster", "two:1 does not"),
+        (
+            |it| it.answered = Some(Err("it is busy".into())),
+            "TLS and cluster",
+            "unexpected response from two:1",
+        ),
         (
             |it| it.process = Some(ProcessStatus { clock_offset_ms: 3_600_000, ..process(0, 0) }),
             "server clocks",
@@ -121,7 +125,7 @@ fn the_wrong_one_of_several_gateways_is_named() {
         (
             |it| it.process = Some(process(100 << 30, 1 << 30)),
             "free room",
-            "the volume of gateway two:1 has 1.0 GiB left",
+            "the volume of gateway two:1 has 1.0 GiB free",
         ),
         (
             // A proxy in front of it.
@@ -130,7 +134,7 @@ fn the_wrong_one_of_several_gateways_is_named() {
                     Some(Ok(Validity { start_ms: NOW - 87 * DAY_MS, end_ms: NOW + 3 * DAY_MS }))
             },
             "certificates",
-            "what answers at two:1 ends in 3 days",
+            "the server at two:1 expires in 3 days",
         ),
     ];
     for (harm, check, what) in rows {
@@ -155,7 +159,7 @@ fn what_cannot_be_looked_at_is_skipped_and_the_first_cause_named() {
     assert!(told.len() > 8 && told[1..].iter().all(|(_, what)| what == "skipped"), "{told:?}");
     let page = text(&checks(&facts), false);
     assert!(
-        page.contains("problem  connection: no connection to one:1: refused\n         fix: start")
+        page.contains("problem  connection: cannot connect to one:1: refused\n         fix: start")
     );
     assert!(page.ends_with("\n1 problem"), "{page}");
     assert_eq!(json(&checks(&facts))["well"], false);
@@ -167,15 +171,15 @@ fn what_cannot_be_looked_at_is_skipped_and_the_first_cause_named() {
 fn a_quiet_page_has_only_what_is_to_be_done() {
     let mut facts = well();
     assert_eq!(text(&checks(&facts), true), "");
-    assert!(text(&checks(&facts), false).ends_with("\nnothing is wrong"));
+    assert!(text(&checks(&facts), false).ends_with("\nno problems found"));
     if let Some(Ok(status)) = &mut facts.status {
         status.nodes[0].process = Some(process(100 << 30, 10 << 30));
     }
     let checks = checks(&facts);
     let page = text(&checks, true);
-    assert!(page.starts_with("warning  free room: the volume of storage node n1:1"), "{page}");
+    assert!(page.starts_with("warning  free space: the volume of storage node n1:1"), "{page}");
     assert_eq!(page.lines().count(), 2, "{page}");
-    assert!(text(&checks, false).ends_with("\nnothing is wrong yet; 1 warning"));
+    assert!(text(&checks, false).ends_with("\nno problems found; 1 warning"));
     let told = json(&checks);
     assert_eq!((&told["well"], &told["warnings"]), (&true.into(), &1.into()), "{told}");
 }
