@@ -1,4 +1,4 @@
-//! `coffer found`: the folders of a cluster that runs on several machines, made in one place by whoever will
+//! `coffer cluster init`: the folders of a cluster that runs on several machines, made in one place by whoever will
 //! be its administrator; later its new certificates, and the folders of machines that are added.
 //!
 //! ```text
@@ -21,6 +21,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail, ensure};
+use clap::builder::RangedI64ValueParser;
 use coffer_join::volume::{init_member, init_node};
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
@@ -46,14 +47,76 @@ const PORTS: u16 = 6;
 const RESERVED: [&str; 6] =
     ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
 
-/// `coffer found`
+/// The default of `--dir`.
+const DIR: &str = "coffer-cluster";
+
+fn first_port() -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS))
+}
+
+/// `coffer cluster init`
 #[derive(Debug, clap::Args)]
-pub(crate) struct FoundArgs {
-    /// Where everything is written
-    #[arg(long, default_value = "coffer-cluster")]
+pub(crate) struct InitArgs {
+    /// The output directory
+    #[arg(long, default_value = DIR)]
     dir: PathBuf,
-    /// A machine: its name, and the host name or IP address the others reach it at. Each is a zone of its
-    /// own. With three or more any one may be lost
+    /// A machine's name and its host name or IP address; repeat for each machine
+    ///
+    /// Each machine is its own zone. A cluster of three or more machines tolerates the loss of any one.
+    #[arg(long = "machine", value_name = "NAME=HOST", required = true, value_parser = parse_machine)]
+    machines: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of six consecutive ports: gateway, metadata, storage, then the health port of each [default: 7420]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Require an invite to register (see `coffer user invite`)
+    #[arg(long = "invite-only", alias = "by-invite")]
+    by_invite: bool,
+}
+
+/// `coffer cluster renew-certs`
+#[derive(Debug, clap::Args)]
+pub(crate) struct RenewArgs {
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's new host name or IP address; the previous one stays valid
+    #[arg(long, value_name = "NAME=HOST", value_parser = parse_machine)]
+    moved: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+}
+
+/// `coffer cluster add-machine`
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddMachineArgs {
+    /// The machine's name and its host name or IP address
+    #[arg(value_name = "NAME=HOST", value_parser = parse_machine)]
+    machine: Machine,
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// An additional host name or IP address for the gateway certificate
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of the machine's six ports [default: as on the other machines]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Also prepare a metadata member, for `coffer member add` or `coffer member replace`
+    #[arg(long)]
+    member: bool,
+}
+
+/// `coffer found`, the previous spelling of the three commands above.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct FoundArgs {
+    /// The cluster directory
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's name and its host name or IP address; repeat for each machine
     #[arg(
         long = "machine",
         value_name = "NAME=HOST",
@@ -61,28 +124,22 @@ pub(crate) struct FoundArgs {
         value_parser = parse_machine
     )]
     machines: Vec<Machine>,
-    /// Another host name or IP address that clients use for a gateway; every gateway's certificate gets it
-    #[arg(long = "also", value_name = "HOST")]
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
     also: Vec<String>,
-    /// The first of six ports that each machine uses: gateway, member and node, then health and metrics of
-    /// each. Default: 7420, and for a machine that is added the same as for the others
-    #[arg(long, value_parser = clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS)))]
+    /// The first of each machine's six ports
+    #[arg(long, value_parser = first_port())]
     port: Option<u16>,
-    /// Let in only who has an invite (`coffer order invite`)
-    #[arg(long)]
+    /// Require an invite to register
+    #[arg(long = "invite-only", alias = "by-invite")]
     by_invite: bool,
-    /// Make new certificates for all machines of the cluster in --dir, good for a year
-    ///
-    /// They are for the keys that the machines have, and are written into its folder `certificates`. Copied over
-    /// a machine's folder they count within seconds; nothing else is in them.
+    /// Same as `coffer cluster renew-certs`
     #[arg(long, conflicts_with_all = ["machines", "port", "by_invite", "add"])]
     renew: bool,
-    /// With --renew: a machine that others reach at another host name or IP address from now on; the former one stays good
+    /// With --renew: a machine's new host name or IP address
     #[arg(long, value_name = "NAME=HOST", requires = "renew", value_parser = parse_machine)]
     moved: Vec<Machine>,
-    /// Make the folder of one more machine for the cluster in --dir, with a storage node and a gateway
-    ///
-    /// Copy it there and start its servers, which then wait for `coffer node add`.
+    /// Same as `coffer cluster add-machine`
     #[arg(
         long,
         value_name = "NAME=HOST",
@@ -90,9 +147,27 @@ pub(crate) struct FoundArgs {
         value_parser = parse_machine
     )]
     add: Option<Machine>,
-    /// With --add: a metadata member as well, for `coffer member replace` or `coffer member add`
+    /// With --add: also prepare a metadata member
     #[arg(long, requires = "add")]
     member: bool,
+}
+
+impl From<InitArgs> for FoundArgs {
+    fn from(InitArgs { dir, machines, also, port, by_invite }: InitArgs) -> Self {
+        Self { dir, machines, also, port, by_invite, ..Self::default() }
+    }
+}
+
+impl From<RenewArgs> for FoundArgs {
+    fn from(RenewArgs { dir, moved, also }: RenewArgs) -> Self {
+        Self { dir, moved, also, renew: true, ..Self::default() }
+    }
+}
+
+impl From<AddMachineArgs> for FoundArgs {
+    fn from(AddMachineArgs { machine, dir, also, port, member }: AddMachineArgs) -> Self {
+        Self { dir, also, port, member, add: Some(machine), ..Self::default() }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -110,11 +185,11 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
     };
     if !fits(name) || RESERVED.contains(&name) || name.len() > 63 {
         return Err(format!(
-            "{name:?} cannot name a machine's folder: letters, digits, - and _ can"
+            "invalid or reserved machine name {name:?}; use up to 63 letters, digits, - and _"
         ));
     }
     if !fits(host) && host.parse::<Ipv6Addr>().is_err() {
-        return Err(format!("{host:?} is neither a host name nor an IP address"));
+        return Err(format!("{host:?} is not a valid host name or IP address"));
     }
     Ok(Machine { name: name.to_owned(), host: host.to_owned() })
 }
@@ -165,7 +240,7 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
     for (number, machine) in args.machines.iter().enumerate() {
         let home = dir.join(&machine.name);
         for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
-            let name = file.file_name().context("it has a name")?;
+            let name = file.file_name().context("the path has no file name")?;
             write_atomically(&home.join(name), &std::fs::read(&file)?, PRIVATE_FILE)?;
         }
         let mut roles = vec![Role::Storage, Role::Gateway];
@@ -211,17 +286,23 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
 
 fn check(args: &FoundArgs) -> Result<()> {
     let count = args.machines.len();
+    ensure!(count >= 2, "a cluster needs at least two machines; use `coffer dev` to run on one");
     ensure!(
-        count >= 2,
-        "one machine is too few: content is always kept on two (`coffer dev` runs on one)"
+        count <= MACHINES_MAX,
+        "too many machines: {count} given, at most {MACHINES_MAX} allowed"
     );
-    ensure!(count <= MACHINES_MAX, "{count} machines are too many: {MACHINES_MAX} at most");
     let names: BTreeSet<_> = args.machines.iter().map(|machine| &machine.name).collect();
     let hosts: BTreeSet<_> = args.machines.iter().map(|machine| &machine.host).collect();
-    ensure!(names.len() == count && hosts.len() == count, "two machines have one name or host");
+    ensure!(
+        names.len() == count && hosts.len() == count,
+        "each machine needs a unique name and host"
+    );
     let taken = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
     if taken || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
-        bail!("{} has a cluster already; choose another folder with --dir", args.dir.display());
+        bail!(
+            "{} already contains a cluster; choose another directory with --dir",
+            args.dir.display()
+        );
     }
     Ok(())
 }
@@ -231,20 +312,21 @@ fn next_steps(args: &FoundArgs, record: &Record) -> String {
     let with: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
     let mut text = format!(
         "cluster {cluster}\n\n\
-         Copy {dir}/<machine> to each machine, then remove it here: copied again later it would lose what the \
-         machine has by then. Run there, in that folder:\n  \
+         Copy {dir}/<machine> to each machine, then delete the local copy: copying it again would overwrite the \
+         machine's data.\n\
+         On each machine, run in that directory:\n  \
          coffer metadata --config metadata/config.toml     on {}\n  \
          coffer storage --config storage/config.toml\n  \
          coffer gateway --config gateway/config.toml\n\n\
-         Then, from anywhere that has {dir}/ca.pem:\n  \
+         Then, on any computer that has {dir}/ca.pem:\n  \
          export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
          coffer status\n\n\
-         Keep {dir}/secret to yourself: it is the administrator's key and the authority's. No server needs it.",
+         Back up {dir}/secret and keep it private: it contains the administrator and CA keys. No server needs it.",
         with.join(", "),
         record.gateways.join(","),
     );
     if args.machines.len() < MEMBERS {
-        text += "\n\nWith two machines neither may be lost; with three any one may.";
+        text += "\n\nA two-machine cluster needs both machines. Use three to tolerate a failure.";
     }
     text
 }

@@ -31,89 +31,111 @@ const PROPOSAL_FILE: u32 = 0o644;
 /// `coffer admin`
 #[derive(Debug, Subcommand)]
 pub(crate) enum AdminCommand {
-    /// Who the administrators are, and how many of them have to sign
+    /// List the administrators and the quorum
+    #[command(visible_alias = "ls")]
     List {
         #[command(flatten)]
         dir: DirArgs,
     },
-    /// Make an administrator's key in a folder, and print its public key
+    /// Create an administrator key and print its public key
     ///
-    /// Where there is one already, it stays, and its public key is printed. The folder is for --admin; whoever
-    /// has it can sign, so keep a copy where nobody else comes.
+    /// An existing key is kept. Pass the directory to --admin-key. Anyone who can read it can sign changes, so keep
+    /// it private and back it up.
     Key {
-        /// The folder
+        /// The key directory
         folder: PathBuf,
     },
-    /// Make somebody an administrator
+    /// Add an administrator
     Add {
-        /// The public key, 64 hexadecimal digits, as `coffer admin key` prints it
+        /// The public key printed by `coffer admin key` (64 hexadecimal digits)
         key: String,
-        /// How many administrators have to sign from then on; default: as many as now
+        /// The new number of required signatures [default: unchanged]
         #[arg(long, value_name = "N")]
         quorum: Option<u8>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make somebody an administrator no more
+    /// Remove an administrator
     Remove {
-        /// The public key or the beginning of it
+        /// The public key or a unique prefix of it
         key: String,
-        /// How many administrators have to sign from then on; default: as many as now
+        /// The new number of required signatures [default: unchanged]
         #[arg(long, value_name = "N")]
         quorum: Option<u8>,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Change how many administrators have to sign
+    /// Set how many administrators must sign a change
     ///
-    /// If so many keys are lost that fewer are left, nobody can change anything any more.
+    /// If fewer keys than the quorum remain, the cluster's configuration can never be changed again.
     Quorum {
-        /// How many
+        /// The number of required signatures
         number: u8,
         #[command(flatten)]
         admin: AdminArgs,
     },
-    /// Make a new certificate authority in a folder: `ca.pem` and, secret, `ca-key.pem`
-    NewAuthority {
-        /// The folder, which has none yet
-        folder: PathBuf,
-    },
-    /// Name another certificate authority in the descriptor: clients trust it from then on as well
-    ///
-    /// That is one step of several; docs/operations.md has all of them ("Another certificate authority").
-    Authority {
-        /// The authority's certificate, PEM
-        certificate: PathBuf,
-        #[command(flatten)]
-        admin: AdminArgs,
-    },
-    /// Say what a proposal would change, and who has signed it
+    /// Create or trust a certificate authority (CA)
+    #[command(subcommand)]
+    Ca(CaCommand),
+    /// Same as `coffer admin ca create`
+    #[command(hide = true)]
+    NewAuthority(CreateCaArgs),
+    /// Same as `coffer admin ca trust`
+    #[command(hide = true)]
+    Authority(TrustCaArgs),
+    /// Show a proposal's changes and signatures
     Show {
-        /// The proposal
+        /// The proposal file
         file: PathBuf,
         #[command(flatten)]
         dir: DirArgs,
     },
-    /// Say what a proposal would change, and sign it
+    /// Review and sign a proposal
     Sign {
-        /// The proposal; the signature is added to it
+        /// The proposal file, which is updated in place
         file: PathBuf,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
         #[command(flatten)]
         key: KeyArgs,
         /// Write the signed proposal to another file instead
-        #[arg(long, value_name = "FILE")]
+        #[arg(long = "proposal", alias = "sign-to", value_name = "FILE")]
         sign_to: Option<PathBuf>,
     },
-    /// Have a proposal carried out that enough administrators have signed; this needs no key
+    /// Apply a proposal that has enough signatures; requires no key
     Submit {
-        /// The proposal
+        /// The proposal file
         file: PathBuf,
         #[command(flatten)]
         dir: DirArgs,
     },
+}
+
+/// `coffer admin ca`
+#[derive(Debug, Subcommand)]
+pub(crate) enum CaCommand {
+    /// Create a CA: the certificate `ca.pem` and the private key `ca-key.pem`
+    Create(CreateCaArgs),
+    /// Make clients trust an additional CA
+    ///
+    /// This is one step of a CA rotation. Follow the full procedure in the manual.
+    Trust(TrustCaArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct CreateCaArgs {
+    /// The output directory, which must not contain a CA
+    #[arg(value_name = "DIR")]
+    folder: PathBuf,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct TrustCaArgs {
+    /// The CA certificate, in PEM format
+    certificate: PathBuf,
+    #[command(flatten)]
+    admin: AdminArgs,
 }
 
 /// `coffer admin`
@@ -124,7 +146,7 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
         AdminCommand::Add { key, quorum, admin } => {
             let key = public_key_of(&key)?;
             if !key.is_usable() {
-                let what = format!("{key} is no public key: look for a typing error");
+                let what = format!("invalid public key {key}; check it for typos");
                 return Err(ClientError::Invalid { what }.into());
             }
             let mut operator = Operator::new(&global, admin).await?;
@@ -147,8 +169,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let others: Vec<PublicKey> = others.copied().filter(|other| *other != key).collect();
             if !others.is_empty() && !operator.cluster.layouts_are_signed_by(&others).await? {
                 bail!(
-                    "the layout is signed by administrator {key}: another one has to sign it first, with \
-                     `coffer layout apply --anew --wait`"
+                    "the layout is signed by administrator {key}; another administrator must first run `coffer \
+                     layout apply --re-sign --wait`"
                 );
             }
             operator
@@ -168,7 +190,8 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             operator.told(&administrators_text(operator.cluster.descriptor()));
             Ok(())
         }
-        AdminCommand::NewAuthority { folder } => {
+        AdminCommand::Ca(CaCommand::Create(CreateCaArgs { folder }))
+        | AdminCommand::NewAuthority(CreateCaArgs { folder }) => {
             if folder.join(CA_FILE).exists() {
                 let what = folder.join(CA_FILE).display().to_string();
                 return Err(ClientError::Exists { what }.into());
@@ -177,17 +200,18 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             show(
                 &global,
                 &json!({ "certificate": folder.join(CA_FILE) }),
-                &format!("the new authority is in {}; its key is secret", folder.display()),
+                &format!("CA created in {}; keep its private key secret", folder.display()),
             );
             Ok(())
         }
-        AdminCommand::Authority { certificate, admin } => {
+        AdminCommand::Ca(CaCommand::Trust(TrustCaArgs { certificate, admin }))
+        | AdminCommand::Authority(TrustCaArgs { certificate, admin }) => {
             let authority = read_certificates(&certificate)?.swap_remove(0).to_vec();
             let mut operator = Operator::new(&global, admin).await?;
             if operator.cluster.descriptor().authority != authority {
                 operator.change(|next| next.authority = authority).await?;
             }
-            operator.told("clients trust this authority as well from the next time they look");
+            operator.told("clients will also trust this CA after their next connection");
             Ok(())
         }
         AdminCommand::Show { file, dir } => {
@@ -210,10 +234,10 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             if !yes {
                 say(&global, &in_force, &review, &file);
                 if !std::io::stdin().is_terminal() {
-                    bail!("nothing was signed: say --yes, or run this in a terminal");
+                    bail!("proposal not signed; pass --yes, or run the command in a terminal");
                 }
-                if !output::asked("Sign this?")? {
-                    bail!("nothing was signed");
+                if !output::asked("Sign this proposal?")? {
+                    bail!("proposal not signed");
                 }
             }
             let review = operator.cluster.sign(&mut proposal, &operator.key).await?;
@@ -224,10 +248,10 @@ pub(crate) async fn admin(global: Global, command: AdminCommand) -> Result<()> {
             let file = sign_to.unwrap_or(file);
             let Some(lacking) = std::num::NonZero::new(review.lacking()) else {
                 operator
-                    .told(&format!("enough have signed: `coffer admin submit {}`", file.display()));
+                    .told(&format!("quorum reached; run `coffer admin submit {}`", file.display()));
                 return Ok(());
             };
-            operator.told(&format!("{lacking} more have to sign it"));
+            operator.told(&format!("signatures still needed: {lacking}"));
             Err(waits(&review, file).into())
         }
         AdminCommand::Submit { file, dir } => submit(&global, &file, dir).await,
@@ -245,7 +269,7 @@ async fn list(global: &Global, dir: DirArgs) -> Result<()> {
 
 fn administrators_text(descriptor: &Descriptor) -> String {
     let all = descriptor.administrators.len();
-    let mut text = format!("{} of {all} administrators have to sign a change", descriptor.quorum);
+    let mut text = format!("{} of {all} administrators must sign a change", descriptor.quorum);
     for key in &descriptor.administrators {
         text += &format!("\n  {key}");
     }
@@ -265,9 +289,9 @@ fn find(descriptor: &Descriptor, text: &str) -> Result<PublicKey> {
         descriptor.administrators.iter().filter(|key| key.to_string().starts_with(text));
     match (found.next(), found.next()) {
         (Some(key), None) => Ok(*key),
-        (Some(_), Some(_)) => bail!("{text} is the beginning of several keys; give more of it"),
+        (Some(_), Some(_)) => bail!("key prefix {text} is ambiguous; enter more digits"),
         (None, _) => {
-            let what = format!("an administrator whose key begins with {text}");
+            let what = format!("administrator with key prefix {text}");
             Err(ClientError::NotFound { what }.into())
         }
     }
@@ -306,9 +330,9 @@ async fn submit(global: &Global, file: &Path, dir: DirArgs) -> Result<()> {
     if global.json {
         output::json(&words::signatures_json(&review, file));
     } else {
-        output::remark("it is done");
+        output::remark("proposal applied");
         if moves {
-            output::remark("`coffer layout apply` moves chunks accordingly");
+            output::remark("run `coffer layout apply` to rebalance the data");
         }
     }
     Ok(())

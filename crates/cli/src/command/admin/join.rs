@@ -1,4 +1,4 @@
-//! `coffer join`: the standing policy by which a lost volume is replaced without an administrator.
+//! `coffer cluster auto-replace`: the standing policy by which a lost volume is replaced without an administrator.
 
 use std::path::{Path, PathBuf};
 
@@ -24,29 +24,28 @@ const SILENT_MS_MAX: u64 = 30 * 86_400_000;
 /// `coffer join`
 #[derive(Debug, Subcommand)]
 pub(crate) enum JoinCommand {
-    /// Show the policy for replacing lost volumes, set it or clear it
-    ///
-    /// With a policy, a storage node or member on a new volume that has the join token takes the place of one
-    /// that has been silent for long enough, if a majority of the members agrees. Without options this shows
-    /// the policy.
-    Policy {
-        #[command(flatten)]
-        admin: AdminArgs,
-        /// For how long a process must have been silent to be replaced, such as 10m
-        #[arg(long, value_name = "TIME")]
-        silent: Option<String>,
-        /// Make a new join token and write it into this file; the one before counts no more
-        #[arg(long, value_name = "FILE", requires = "silent")]
-        token_out: Option<PathBuf>,
-        /// Replace nothing without an administrator any more
-        #[arg(long, conflicts_with_all = ["silent", "token_out"])]
-        off: bool,
-    },
+    /// Same as `coffer cluster auto-replace`
+    Policy(PolicyArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct PolicyArgs {
+    #[command(flatten)]
+    admin: AdminArgs,
+    /// Replace a server after it has been unreachable for this long, such as 10m
+    #[arg(long = "after", alias = "silent", value_name = "DURATION")]
+    silent: Option<String>,
+    /// Write a new join token to this file and revoke the previous token
+    #[arg(long, value_name = "FILE", requires = "silent")]
+    token_out: Option<PathBuf>,
+    /// Disable automatic replacement
+    #[arg(long, conflicts_with_all = ["silent", "token_out"])]
+    off: bool,
 }
 
 /// `coffer join`
 pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
-    let JoinCommand::Policy { admin, silent, token_out, off } = command;
+    let JoinCommand::Policy(PolicyArgs { admin, silent, token_out, off }) = command;
     match silent {
         Some(silent) => set(&global, admin, &silent, token_out).await,
         None if off => {
@@ -57,15 +56,14 @@ pub(crate) async fn run(global: Global, command: JoinCommand) -> Result<()> {
             if let Some(dir) = &operator.dir {
                 remove(&bootstrap::token_file(dir))?;
             }
-            operator.told("nothing is replaced without an administrator");
+            operator.told("automatic replacement is disabled");
             Ok(())
         }
         None => {
             let endpoint = endpoint(&global, admin.key.dir.as_deref())?;
             let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
             let policy = cluster.descriptor().replacement.as_ref();
-            let text =
-                policy.map_or("nothing is replaced without an administrator".to_owned(), told);
+            let text = policy.map_or("automatic replacement is disabled".to_owned(), told);
             let value = policy.map(|policy| {
                 json!({
                     "silent_ms": policy.silent_ms_min,
@@ -86,7 +84,7 @@ async fn set(
 ) -> Result<()> {
     let silent_ms_min = milliseconds(silent)?;
     if !(SILENT_MS_MIN..=SILENT_MS_MAX).contains(&silent_ms_min) {
-        bail!("a process must have been silent for 5s to 30d");
+        bail!("--after must be between 5s and 30d");
     }
     let mut operator = Operator::new(global, admin).await?;
     let former = operator.cluster.descriptor().replacement.clone();
@@ -96,7 +94,7 @@ async fn set(
     let (join_token, made) = match (file, former) {
         (Some(file), _) => (write_token(&file)?, Some(file)),
         (None, Some(former)) => (former.join_token, None),
-        (None, None) => bail!("there is no join token yet: say where to, with --token-out"),
+        (None, None) => bail!("no join token exists yet; create one with --token-out FILE"),
     };
     let policy = ReplacementPolicy { silent_ms_min, join_token };
     let text = told(&policy);
@@ -110,7 +108,7 @@ async fn set(
     changed?;
     operator.told(&text);
     if let Some(made) = made {
-        operator.told(&format!("the join token is in {}; keep it secret", made.display()));
+        operator.told(&format!("join token written to {}; keep it secret", made.display()));
     }
     Ok(())
 }
@@ -118,7 +116,7 @@ async fn set(
 /// Writes a new join token, and gives its hash. One that is there is not overwritten: its policy may count.
 fn write_token(file: &Path) -> Result<coffer_model::hash::Hash> {
     if file.exists() {
-        bail!("{} is there already; remove it, or choose another file", file.display());
+        bail!("{} already exists; remove it or choose another file", file.display());
     }
     let token = JoinToken::random()?;
     let text = zeroize::Zeroizing::new(format!("{}\n", *token.to_text()));
@@ -138,8 +136,7 @@ fn remove(file: &Path) -> Result<()> {
 
 fn told(policy: &ReplacementPolicy) -> String {
     format!(
-        "a process that has been silent for {} s is replaced by one with a new volume and the join token \
-         (hash {})",
+        "a server that is unreachable for {} s is replaced by one with an empty volume and the join token (hash {})",
         policy.silent_ms_min / 1000,
         policy.join_token
     )
