@@ -256,6 +256,7 @@ async fn records_that_their_author_may_not_sign_are_rejected() {
         ("first share with another entry", with_eve.clone(), ("bob", FirstShare(other), &[work]), access),
         ("first share by a writer", with_eve.clone(), ("dan", FirstShare(sub), &[work]), access),
         ("group below its own folder", team.below(closed), ("fay", FirstShare(team), &[closed]), to_group),
+        ("group restricted by a folder's admin", team.with(|it| it.leaf.restricted = true), ("fay", FirstShare(team), &[closed]), to_group),
         ("change by a writer", with_eve.clone(), ("dan", Share, &[sub, work]), access),
         ("change without a predecessor", with_eve.clone(), ("bob", Share, &[work]), access),
         ("change that skips an epoch", sub.with(|it| it.leaf.epoch += 2), ("fay", Share, &[sub]), access),
