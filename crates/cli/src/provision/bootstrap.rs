@@ -41,7 +41,7 @@ pub(crate) const OPAQUE_FILE: &str = "opaque.setup";
 /// What [`Process`] a folder is of, for one that was made after the cluster.
 const PROCESS_FILE: &str = "process.json";
 /// The version of the folder's shape.
-const VERSION: u32 = 1;
+pub(crate) const VERSION: u32 = 1;
 
 /// What a process of the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -85,7 +85,7 @@ pub(crate) struct Process {
 /// A founded cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Founded {
-    version: u32,
+    pub(crate) version: u32,
     /// The cluster's id.
     pub(crate) cluster: String,
     pub(crate) processes: Vec<Process>,
@@ -96,31 +96,6 @@ impl Founded {
     pub(crate) fn gateway(&self) -> Option<SocketAddr> {
         self.processes.iter().find(|it| it.role == Role::Gateway).map(|it| it.address)
     }
-}
-
-/// How large a cluster.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Size {
-    pub(crate) members: u8,
-    pub(crate) nodes: u8,
-    /// Where the gateway listens; port 0 picks a free one, which is then kept.
-    pub(crate) gateway: SocketAddr,
-}
-
-/// Takes up the cluster in `dir`, or founds one there.
-pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
-    if dir.join(CLUSTER_FILE).exists() {
-        let founded = load(dir)?;
-        follow_move(dir, &founded)?;
-        return Ok(founded);
-    }
-    if dir.join(MACHINES_FILE).exists() {
-        bail!(
-            "{} contains a cluster from `coffer cluster init`; choose another directory with --dir",
-            dir.display()
-        );
-    }
-    found(dir, size)
 }
 
 /// Takes up the cluster in `dir`.
@@ -139,7 +114,7 @@ pub(crate) fn load(dir: &Path) -> Result<Founded> {
     Ok(founded)
 }
 
-fn save(dir: &Path, founded: &Founded) -> Result<()> {
+pub(crate) fn save(dir: &Path, founded: &Founded) -> Result<()> {
     let text = serde_json::to_vec_pretty(founded)?;
     Ok(write_atomically(&dir.join(CLUSTER_FILE), &text, PRIVATE_FILE)?)
 }
@@ -187,49 +162,6 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
     let text = serde_json::to_vec_pretty(&process)?;
     write_atomically(&dir.join(&process.name).join(PROCESS_FILE), &text, PRIVATE_FILE)?;
     Ok(Made { process, key })
-}
-
-/// Makes a new volume for a process that has lost its own, where the cluster's policy lets it in: it then asks
-/// for the place it had. Gives the process as it is from now on.
-pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
-    let is_lost = match process.role {
-        Role::Gateway => false,
-        Role::Metadata | Role::Storage => !data_dir(dir, &process.name).join("identity").exists(),
-    };
-    if !is_lost || !token_file(dir).exists() {
-        return Ok(process.clone());
-    }
-    let data = data_dir(dir, &process.name);
-    let id = match process.role {
-        Role::Metadata => init_member(&data)?.0.to_string(),
-        _ => init_node(&data)?.0.to_string(),
-    };
-    let process = Process { id, ..process.clone() };
-    let peer = calling_process(dir, &process.name, process.role)?;
-    let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
-    let tls_dir = dir.join(&process.name).join("tls");
-    let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
-    let is_later = successors_file(dir).exists();
-    let config = joining(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
-    write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
-    let mut founded = load(dir)?;
-    for listed in founded.processes.iter_mut().filter(|listed| listed.name == process.name) {
-        *listed = process.clone();
-    }
-    save(dir, &founded)?;
-    Ok(process)
-}
-
-/// What a process's configuration begins with that takes the place at its own address.
-fn joining(dir: &Path, process: &Process) -> String {
-    let token = quoted(dir, &token_file(dir));
-    match process.role {
-        Role::Metadata => {
-            format!("join_token_file = {token}\nreplaces = \"{}\"\n", process.address)
-        }
-        // The members know it by its address.
-        _ => format!("join_token_file = {token}\n"),
-    }
 }
 
 /// Where the join token of a `coffer dev` cluster is, if it has a policy.
@@ -346,76 +278,8 @@ impl Founder {
     }
 }
 
-fn found(dir: &Path, size: Size) -> Result<Founded> {
-    let founder = Founder::new(dir)?;
-
-    // All listeners are held until every port is chosen, so that none is chosen twice.
-    let mut held = Vec::new();
-    let mut free_address = |wanted: SocketAddr| -> Result<SocketAddr> {
-        let listener = reserve(wanted)?;
-        let address = listener.local_addr()?;
-        held.push(listener);
-        Ok(address)
-    };
-    let inside = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
-    let gateway_address = free_address(size.gateway)?;
-    let gateway_health = free_address(inside)?;
-
-    let (mut processes, mut members, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
-    for number in 1..=size.members {
-        let name = format!("metadata-{number}");
-        let (id, key) = init_member(&data_dir(dir, &name))?;
-        let address = free_address(inside)?;
-        members.push(Member { id, key, address: address.to_string() });
-        let health = Some(free_address(inside)?);
-        let id = id.to_string();
-        let role = Role::Metadata;
-        processes.push(Process { name, role, address, id, health, clients: None });
-    }
-    for number in 1..=size.nodes {
-        let name = format!("storage-{number}");
-        let (id, key) = init_node(&data_dir(dir, &name))?;
-        let address = free_address(inside)?;
-        nodes.push(StorageNode { id, key, zone: String::new(), weight: 1 });
-        let id = id.to_string();
-        let health = Some(free_address(inside)?);
-        let (role, clients) = (Role::Storage, Some(free_address(inside)?));
-        processes.push(Process { name, role, address, id, health, clients });
-    }
-
-    let cluster = founder.sign(members, nodes, true)?;
-
-    let gateway = new_gateway()?;
-    processes.push(Process {
-        name: "gateway".to_owned(),
-        role: Role::Gateway,
-        address: gateway_address,
-        id: gateway.to_string().rsplit('/').next().unwrap_or_default().to_owned(),
-        health: Some(gateway_health),
-        clients: None,
-    });
-    let gateway_host = gateway_address.ip().to_string();
-    for (number, process) in processes.iter().enumerate() {
-        let peer = match process.role {
-            Role::Gateway => gateway.clone(),
-            role => calling_process(dir, &process.name, role)?,
-        };
-        let tls = founder.authority.issue_into(
-            &dir.join(&process.name).join("tls"),
-            &[&process.name, &gateway_host],
-            &peer,
-        )?;
-        let config = config_text(dir, process, &tls, number == 0, false);
-        write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
-    }
-    let founded = Founded { version: VERSION, cluster: cluster.to_string(), processes };
-    // From here on the cluster exists.
-    save(dir, &founded)?;
-    Ok(founded)
-}
-
 /// The id a process's certificate has to carry: the one on its volume.
-fn calling_process(dir: &Path, name: &str, role: Role) -> Result<ProcessId> {
+pub(crate) fn calling_process(dir: &Path, name: &str, role: Role) -> Result<ProcessId> {
     let identity = ProcessIdentity::load_or_create(&data_dir(dir, name), role.name(), None)?;
     Ok(identity.process_id().clone())
 }
@@ -433,7 +297,7 @@ fn audit_file(dir: &Path, name: &str) -> PathBuf {
 }
 
 /// A path in a configuration: as seen from the folder of a process, so that all of it can be moved.
-fn quoted(dir: &Path, path: &Path) -> String {
+pub(crate) fn quoted(dir: &Path, path: &Path) -> String {
     let path = match path.strip_prefix(dir) {
         Ok(below) => Path::new("..").join(below),
         Err(_) => path.to_owned(),
@@ -441,24 +305,8 @@ fn quoted(dir: &Path, path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }
 
-/// Configurations that name the place where the folder was before get the present one.
-fn follow_move(dir: &Path, founded: &Founded) -> Result<()> {
-    for process in &founded.processes {
-        let path = config_file(dir, &process.name);
-        let text = std::fs::read_to_string(&path)
-            .with_context(|| format!("cannot read {}", path.display()))?;
-        let named = text.parse::<toml::Table>().ok();
-        let named = named.as_ref().and_then(|table| table.get("descriptor")?.as_str());
-        let Some(former) = named.map(Path::new).filter(|it| it.is_absolute()) else { continue };
-        let Some(former) = former.parent().filter(|former| *former != dir) else { continue };
-        let text = text.replace(&format!("\"{}/", former.display()), "\"../");
-        write_atomically(&path, text.as_bytes(), PRIVATE_FILE)?;
-    }
-    Ok(())
-}
-
 /// `is_later` is for a process that the first descriptor does not name.
-fn config_text(
+pub(crate) fn config_text(
     dir: &Path,
     process: &Process,
     tls: &TlsFiles,

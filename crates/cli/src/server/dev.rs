@@ -4,6 +4,7 @@
 //! miss: everything is in the folder. A part that ends is started again, unless told otherwise.
 
 mod certificates;
+pub(crate) mod folder;
 mod monitor;
 
 use std::collections::BTreeSet;
@@ -24,9 +25,8 @@ use coffer_service::tls::{client_config_without_certificate, read_certificates};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
-use crate::provision::bootstrap::{
-    Founded, Process, Role, Size, authority_file, load, load_or_found,
-};
+use crate::provision::bootstrap::{Founded, Process, Role, authority_file, load};
+use crate::server::dev::folder::{Size, load_or_found};
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
 use crate::ui::logging::LogArgs;
 use crate::ui::sizes;

@@ -16,7 +16,8 @@ use tokio::runtime::Builder;
 use tokio::sync::oneshot;
 
 use crate::context::BLOCKING_THREADS_MAX;
-use crate::provision::bootstrap::{self, Process, Role, config_file};
+use crate::provision::bootstrap::{Process, Role, config_file};
+use crate::server::dev::folder::renew_if_lost;
 use crate::server::roles::{DIE_WITH_PARENT, Server};
 use crate::ui::logging::LogArgs;
 use crate::ui::output;
@@ -67,7 +68,7 @@ enum Body {
 impl Starter {
     /// Starts one part. It may still fail to come up, which [`Running::ended`] then tells.
     pub(crate) fn start(&self, process: &Process) -> Result<Running> {
-        let process = &bootstrap::renew_if_lost(&self.dir, process)?;
+        let process = &renew_if_lost(&self.dir, process)?;
         let folder = self.dir.join(&process.name);
         let log = log_of(&self.dir, &process.name);
         let log = File::options()

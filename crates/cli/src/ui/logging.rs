@@ -16,6 +16,7 @@ pub(crate) struct LogArgs {
     otlp: Option<String>,
 }
 
+#[cfg(feature = "server")]
 impl LogArgs {
     /// For servers that are started with this process's environment, where the collector stands.
     pub(crate) fn of_environment() -> Self {

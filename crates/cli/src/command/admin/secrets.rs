@@ -15,7 +15,7 @@ use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::identity::ProcessIdentity;
 use zeroize::Zeroizing;
 
-use crate::command::admin::smoke_test::{Account, TEST_USER, random_password};
+use crate::command::admin::smoke_test::Account;
 use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::output;
@@ -176,4 +176,13 @@ fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
 /// An administrator's key is given by its folder.
 fn file_of(key: &str) -> PathBuf {
     if key == ADMINISTRATOR { Path::new(key).join("identity") } else { PathBuf::from(key) }
+}
+
+/// What the account of `coffer try` is called.
+pub(crate) const TEST_USER: &str = "coffer-try";
+
+pub(crate) fn random_password() -> Result<Zeroizing<String>> {
+    let mut bytes = Zeroizing::new([0; 24]);
+    getrandom::fill(&mut *bytes).context("cannot get random bytes from the operating system")?;
+    Ok(Zeroizing::new(hex::encode(*bytes)))
 }

@@ -3,8 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use coffer_client::{
     AccountOptions, Authority, ClientError, Endpoint, Engine, PutOptions, Session, StateDir,
 };
@@ -16,9 +15,6 @@ use zeroize::Zeroizing;
 use crate::command::admin::{Operator, invite};
 use crate::ui::args::Global;
 use crate::ui::output;
-
-/// What the account of `coffer try` is called.
-pub(crate) const TEST_USER: &str = "coffer-try";
 
 /// A file of several chunks, the last one not full.
 const TEST_BYTES: usize = (5 << 20) + 321;
@@ -33,12 +29,6 @@ const INVITE_MS: u64 = 600_000;
 pub(crate) struct Account {
     pub(super) user: String,
     pub(super) password: Zeroizing<String>,
-}
-
-pub(crate) fn random_password() -> Result<Zeroizing<String>> {
-    let mut bytes = Zeroizing::new([0; 24]);
-    getrandom::fill(&mut *bytes).context("cannot get random bytes from the operating system")?;
-    Ok(Zeroizing::new(hex::encode(*bytes)))
 }
 
 /// `coffer try`

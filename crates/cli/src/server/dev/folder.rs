@@ -1,0 +1,169 @@
+//! Creates the folder of a development cluster, and repairs it after a move or a lost volume.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+
+use anyhow::{Context, Result, bail};
+use coffer_join::volume::{init_member, init_node};
+use coffer_model::descriptor::{Member, StorageNode};
+use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use coffer_service::tls::ca::OneBoxCa;
+
+use crate::provision::bootstrap::{
+    CLUSTER_FILE, Founded, Founder, MACHINES_FILE, Process, Role, VERSION, calling_process,
+    config_file, config_text, data_dir, load, new_gateway, quoted, save, successors_file,
+    token_file,
+};
+use crate::provision::ports::reserve;
+
+/// How large a cluster.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Size {
+    pub(crate) members: u8,
+    pub(crate) nodes: u8,
+    /// Where the gateway listens; port 0 picks a free one, which is then kept.
+    pub(crate) gateway: SocketAddr,
+}
+
+/// Takes up the cluster in `dir`, or founds one there.
+pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
+    if dir.join(CLUSTER_FILE).exists() {
+        let founded = load(dir)?;
+        follow_move(dir, &founded)?;
+        return Ok(founded);
+    }
+    if dir.join(MACHINES_FILE).exists() {
+        bail!(
+            "{} contains a cluster from `coffer cluster init`; choose another directory with --dir",
+            dir.display()
+        );
+    }
+    found(dir, size)
+}
+
+/// Makes a new volume for a process that has lost its own, where the cluster's policy lets it in: it then asks
+/// for the place it had. Gives the process as it is from now on.
+pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
+    let is_lost = match process.role {
+        Role::Gateway => false,
+        Role::Metadata | Role::Storage => !data_dir(dir, &process.name).join("identity").exists(),
+    };
+    if !is_lost || !token_file(dir).exists() {
+        return Ok(process.clone());
+    }
+    let data = data_dir(dir, &process.name);
+    let id = match process.role {
+        Role::Metadata => init_member(&data)?.0.to_string(),
+        _ => init_node(&data)?.0.to_string(),
+    };
+    let process = Process { id, ..process.clone() };
+    let peer = calling_process(dir, &process.name, process.role)?;
+    let authority = OneBoxCa::load_or_create(&dir.join("secret"))?;
+    let tls_dir = dir.join(&process.name).join("tls");
+    let tls = authority.issue_into(&tls_dir, &[&process.name], &peer)?;
+    let is_later = successors_file(dir).exists();
+    let config = joining(dir, &process) + &config_text(dir, &process, &tls, false, is_later);
+    write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
+    let mut founded = load(dir)?;
+    for listed in founded.processes.iter_mut().filter(|listed| listed.name == process.name) {
+        *listed = process.clone();
+    }
+    save(dir, &founded)?;
+    Ok(process)
+}
+
+/// What a process's configuration begins with that takes the place at its own address.
+fn joining(dir: &Path, process: &Process) -> String {
+    let token = quoted(dir, &token_file(dir));
+    match process.role {
+        Role::Metadata => {
+            format!("join_token_file = {token}\nreplaces = \"{}\"\n", process.address)
+        }
+        // The members know it by its address.
+        _ => format!("join_token_file = {token}\n"),
+    }
+}
+
+fn found(dir: &Path, size: Size) -> Result<Founded> {
+    let founder = Founder::new(dir)?;
+
+    // All listeners are held until every port is chosen, so that none is chosen twice.
+    let mut held = Vec::new();
+    let mut free_address = |wanted: SocketAddr| -> Result<SocketAddr> {
+        let listener = reserve(wanted)?;
+        let address = listener.local_addr()?;
+        held.push(listener);
+        Ok(address)
+    };
+    let inside = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+    let gateway_address = free_address(size.gateway)?;
+    let gateway_health = free_address(inside)?;
+
+    let (mut processes, mut members, mut nodes) = (Vec::new(), Vec::new(), Vec::new());
+    for number in 1..=size.members {
+        let name = format!("metadata-{number}");
+        let (id, key) = init_member(&data_dir(dir, &name))?;
+        let address = free_address(inside)?;
+        members.push(Member { id, key, address: address.to_string() });
+        let health = Some(free_address(inside)?);
+        let id = id.to_string();
+        let role = Role::Metadata;
+        processes.push(Process { name, role, address, id, health, clients: None });
+    }
+    for number in 1..=size.nodes {
+        let name = format!("storage-{number}");
+        let (id, key) = init_node(&data_dir(dir, &name))?;
+        let address = free_address(inside)?;
+        nodes.push(StorageNode { id, key, zone: String::new(), weight: 1 });
+        let id = id.to_string();
+        let health = Some(free_address(inside)?);
+        let (role, clients) = (Role::Storage, Some(free_address(inside)?));
+        processes.push(Process { name, role, address, id, health, clients });
+    }
+
+    let cluster = founder.sign(members, nodes, true)?;
+
+    let gateway = new_gateway()?;
+    processes.push(Process {
+        name: "gateway".to_owned(),
+        role: Role::Gateway,
+        address: gateway_address,
+        id: gateway.to_string().rsplit('/').next().unwrap_or_default().to_owned(),
+        health: Some(gateway_health),
+        clients: None,
+    });
+    let gateway_host = gateway_address.ip().to_string();
+    for (number, process) in processes.iter().enumerate() {
+        let peer = match process.role {
+            Role::Gateway => gateway.clone(),
+            role => calling_process(dir, &process.name, role)?,
+        };
+        let tls = founder.authority.issue_into(
+            &dir.join(&process.name).join("tls"),
+            &[&process.name, &gateway_host],
+            &peer,
+        )?;
+        let config = config_text(dir, process, &tls, number == 0, false);
+        write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
+    }
+    let founded = Founded { version: VERSION, cluster: cluster.to_string(), processes };
+    // From here on the cluster exists.
+    save(dir, &founded)?;
+    Ok(founded)
+}
+
+/// Configurations that name the place where the folder was before get the present one.
+fn follow_move(dir: &Path, founded: &Founded) -> Result<()> {
+    for process in &founded.processes {
+        let path = config_file(dir, &process.name);
+        let text = std::fs::read_to_string(&path)
+            .with_context(|| format!("cannot read {}", path.display()))?;
+        let named = text.parse::<toml::Table>().ok();
+        let named = named.as_ref().and_then(|table| table.get("descriptor")?.as_str());
+        let Some(former) = named.map(Path::new).filter(|it| it.is_absolute()) else { continue };
+        let Some(former) = former.parent().filter(|former| *former != dir) else { continue };
+        let text = text.replace(&format!("\"{}/", former.display()), "\"../");
+        write_atomically(&path, text.as_bytes(), PRIVATE_FILE)?;
+    }
+    Ok(())
+}
