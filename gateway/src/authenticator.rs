@@ -2,9 +2,9 @@
 
 use coffer_model::id::ClusterId;
 use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
-use coffer_service::audit::note;
 use coffer_service::cache::BoundedCache;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
+use coffer_service::observe::audit::note;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 
@@ -36,8 +36,9 @@ impl Authenticator {
         let value = request
             .metadata()
             .get_bin(PROOF_HEADER)
-            .ok_or_else(|| refused("this call needs a session: log in first"))?;
-        let bytes = value.to_bytes().map_err(|_| refused("the session proof is not base64"))?;
+            .ok_or_else(|| refused("this call requires a session; log in first"))?;
+        let bytes =
+            value.to_bytes().map_err(|_| refused("the session proof is not valid base64"))?;
         let now = now_unix_ms();
         let known = self.verified.get(bytes.as_ref()).filter(|it| now < it.expires_unix_ms);
         let verified = match known {

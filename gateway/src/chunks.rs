@@ -1,30 +1,29 @@
 //! Chunks: what a caller may do is checked and bounded here; how they are spread over storage nodes stands
-//! in `coffer_spread`. The client hashes again what it gets, for it has no reason to believe this process.
+//! in `coffer_replication`. The client hashes again what it gets, for it has no reason to believe this process.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coffer_files_api::Served;
 use coffer_model::chunk::{ChunkError, SEALED_BYTES_MAX, SealedChunk};
 use coffer_model::id::ChunkId;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::ChunkService;
-use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL};
-use coffer_service::audit::note;
-use coffer_service::caller::refused_elsewhere;
-use coffer_service::metrics::Metrics;
-use coffer_service::pace::hold_until_taken;
-use coffer_service::pieces::attach;
-use coffer_service::server::is_remote;
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::{status, status_with_retry};
-use coffer_spread::{Check, Failure, Spread};
+use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
+use coffer_replication::{Check, Failure, Spread};
+use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::pace::hold_until_taken;
+use coffer_service::grpc::pieces::attach;
+use coffer_service::grpc::server::is_remote;
+use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::observe::audit::note;
+use coffer_service::observe::metrics::Metrics;
+use coffer_service::process::shutdown::Shutdown;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Request, Response, Status};
 
 use crate::authenticator::Authenticator;
 use crate::cluster::Cluster;
-use crate::served::Served;
 
 /// What a caller is told to wait when too much is under way.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
@@ -78,7 +77,7 @@ impl Chunks {
                 if let Err(error) = self.cluster.refresh().await {
                     tracing::debug!(%error, "the cluster did not say where its nodes are");
                 }
-                let message = "the chunks are placed elsewhere now; try again";
+                let message = "the storage layout has changed; try again";
                 status_with_retry(Code::Unavailable, "LAYOUT_CHANGED", message, &[], OVERLOAD_PAUSE)
             }
         }
@@ -93,7 +92,7 @@ impl Chunks {
 fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
-        let message = "too much is under way here; try again in a moment";
+        let message = "the gateway is overloaded; try again shortly";
         status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], OVERLOAD_PAUSE)
     })
 }
@@ -104,11 +103,14 @@ fn invalid(reason: &'static str, message: &str) -> Status {
 
 fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     if ids.len() > most {
-        return Err(invalid("TOO_MANY_CHUNKS", &format!("one call names at most {most} chunks")));
+        return Err(invalid(
+            "TOO_MANY_CHUNKS",
+            &format!("at most {most} chunks are allowed per call"),
+        ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
         ids.iter().map(|id| ChunkId::try_from(id.as_ref())).collect();
-    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk id has 32 bytes"))
+    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
 }
 
 #[tonic::async_trait]
@@ -123,7 +125,10 @@ impl ChunkService for Chunks {
         let pb::PutChunksRequest { ticket, chunks, .. } = request.into_inner();
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
-            return Err(invalid("TOO_MANY_CHUNKS", "one call takes at most 256 chunks and 4 MiB"));
+            return Err(invalid(
+                "TOO_MANY_CHUNKS",
+                "at most 256 chunks and 4 MiB are allowed per call",
+            ));
         }
         let room = Arc::new(self.room(bytes)?);
         if is_remote {

@@ -9,11 +9,11 @@ use coffer_model::id::{ClusterId, NodeId};
 use coffer_model::layout::Layout;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::channel::{ChannelOptions, ChannelPool, host_of};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::status;
+use coffer_replication::{Connections, Node, View};
+use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
+use coffer_service::grpc::status::status;
+use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
-use coffer_spread::{Connections, Node, View};
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
@@ -55,7 +55,8 @@ impl Cluster {
     /// The view, once there is one.
     pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
         self.view.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or_else(|| {
-            let message = "the cluster has no layout yet, or no member answers; try again";
+            let message =
+                "the cluster has no layout yet, or no metadata member is reachable; try again";
             status(Code::Unavailable, "NOT_READY", message, &[])
         })
     }
@@ -98,7 +99,7 @@ impl Cluster {
         let followed = Arc::new(followed);
         let descriptor = &followed.descriptor;
         if descriptor.number > known_number {
-            tracing::info!(number = descriptor.number, "another descriptor is in force");
+            tracing::info!(number = descriptor.number, "descriptor updated");
             self.members.follow(&descriptor.members);
             let mut known = self.followed.write().unwrap_or_else(PoisonError::into_inner);
             *known = Arc::clone(&followed);
@@ -121,7 +122,7 @@ impl Cluster {
             let expected = peer("storage", *id.as_bytes());
             let host = host_of(&node.address);
             let Ok(channel) = self.channels.channel_to(&node.address, host, &expected) else {
-                tracing::warn!(node = %id, address = node.address, "unusable node address");
+                tracing::warn!(node = %id, address = node.address, "invalid storage node address");
                 continue;
             };
             let in_flight = former.as_ref().and_then(|view| view.node(id)).map_or_else(

@@ -9,22 +9,21 @@ use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::Member;
 use coffer_model::session::{PROOF_EXPIRED, PROOF_HEADER};
-use coffer_proto::MESSAGE_BYTES_MAX;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
 use coffer_proto::v1::login_service_server::LoginService;
-use coffer_service::audit::{Note, note, note_of, note_outcomes};
-use coffer_service::call::contained;
-use coffer_service::caller::refused_elsewhere;
-use coffer_service::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
-use coffer_service::moved::Moved;
-use coffer_service::process_id::ProcessId;
-use coffer_service::status::{PEER_UNREACHABLE, reason_of, relayed, status};
+use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::status::{PEER_UNREACHABLE, reason_of, relayed, status};
+use coffer_service::observe::audit::{note, note_of, note_outcomes};
 use coffer_service::tls::LiveTls;
+use coffer_service::tls::process_id::ProcessId;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
@@ -116,7 +115,7 @@ impl Members {
                     connections.into();
                 self.first.forget();
             }
-            Err(error) => tracing::error!(%error, "the descriptor names an unusable address"),
+            Err(error) => tracing::error!(%error, "the descriptor contains an invalid address"),
         }
     }
 
@@ -173,8 +172,7 @@ impl Members {
                 // The proof is of this time by our own clock, so it is the member's that is wrong. It finds
                 // out by itself, or another one leads soon.
                 Err(error) if is_of_another_time(&error) => {
-                    let text =
-                        "the clock of a metadata member is not that of this gateway; try again";
+                    let text = "clock skew between this gateway and a metadata member; try again";
                     last = status(Code::Unavailable, "CLOCKS_DIFFER", text, &[]);
                 }
                 answer => {
@@ -258,11 +256,6 @@ fn more_telling(former: Status, later: Status) -> Status {
 
 fn is_of_another_time(refused: &Status) -> bool {
     reason_of(refused).is_some_and(|reason| reason.code == PROOF_EXPIRED)
-}
-
-/// Says in the audit log which user a call was about. Only somebody who is there is named: people type passwords as names.
-pub(crate) fn note_user(note: &Note, name: &str) {
-    note.add(|subject| subject.object = Some(format!("user {name}")));
 }
 
 /// The certificate a process must show.
@@ -380,7 +373,7 @@ impl LoginService for Members {
             LoginServiceClient::new(channel).get_keyring(message.clone()).await
         });
         let answer = answer.await?;
-        note_user(&note, &message.name);
+        note.user(&message.name);
         Ok(answer)
     }
 

@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use coffer_files_api::Files;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::v1::peers_service_server::PeersService;
-use coffer_service::channel::Channel;
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::status_with_retry;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::status_with_retry;
+use coffer_service::process::shutdown::Shutdown;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
-use crate::files::Files;
 use crate::members::Members;
 
 /// Who comes and goes, as it happens.
@@ -129,7 +129,7 @@ impl PeersService for PeerCalls {
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
         let Ok(watcher) = Arc::clone(&self.watchers).try_acquire_owned() else {
-            let text = "this gateway has as many streams as it can take; try another one";
+            let text = "this gateway has reached its stream limit; try another gateway";
             let code = Code::ResourceExhausted;
             return Err(status_with_retry(code, "OVERLOADED", text, &[], WATCHERS_RETRY));
         };

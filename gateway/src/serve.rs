@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_discovery::{Announcement, Announcing, Reach, announce};
+use coffer_files_api::Files;
 use coffer_model::descriptor::{DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode};
 use coffer_model::id::ClusterId;
@@ -18,15 +19,15 @@ use coffer_proto::v1::files_service_server::FilesServiceServer;
 use coffer_proto::v1::login_service_server::LoginServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
 use coffer_proto::v1::permissions_service_server::PermissionsServiceServer;
-use coffer_service::audit::Collect;
-use coffer_service::channel::ChannelError;
-use coffer_service::health::{self, Health};
-use coffer_service::pieces::InPieces;
-use coffer_service::process_status::ProcessWatch;
-use coffer_service::server::{GrpcServer, ServerLimits, ServerStats};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::grpc::channel::ChannelError;
+use coffer_service::grpc::pieces::InPieces;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::observe::audit::Collect;
+use coffer_service::process::health::{self, Health};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::process::status::ProcessWatch;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
-use coffer_service::watch::{Watch, WatchError, WatchOptions};
 use tokio::net::TcpListener;
 use tonic::server::NamedService;
 use tonic::service::Routes;
@@ -37,7 +38,7 @@ use crate::authenticator::Authenticator;
 use crate::chunks::Chunks;
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::files::Files;
+use crate::in_process::engine;
 use crate::members::Members;
 use crate::peers::PeerCalls;
 use crate::readiness::Readiness;
@@ -76,7 +77,7 @@ pub enum Error {
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
     /// A member's address is not one.
-    #[error("the descriptor names an unusable address")]
+    #[error("the descriptor contains an invalid address")]
     Address(#[from] ChannelError),
     /// The address to listen on is taken or not ours.
     #[error("cannot listen on {address}")]
@@ -91,7 +92,7 @@ pub enum Error {
     #[error(transparent)]
     Watch(#[from] WatchError),
     /// Our own description of the API cannot be served.
-    #[error("the API's description is damaged")]
+    #[error("the embedded API descriptor is damaged")]
     Reflection(#[source] tonic_reflection::server::Error),
     /// The server failed.
     #[error("the server failed")]
@@ -138,7 +139,11 @@ fn folder_of(file: &Path) -> PathBuf {
 fn announced(cluster: ClusterId, at: String) -> Option<Announcing> {
     let what = Announcement { cluster, at, server_name: None };
     let announcing = announce(&what, &Reach::Everywhere);
-    announcing.inspect_err(|error| tracing::warn!(%error, "the gateway is not announced")).ok()
+    announcing
+        .inspect_err(
+            |error| tracing::warn!(%error, "cannot announce the gateway on the local network"),
+        )
+        .ok()
 }
 
 /// Runs a gateway until `shutdown`.
@@ -206,7 +211,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     chunks.show_in(&metrics);
     let chunks = Arc::new(chunks);
     let (of_members, of_chunks) = (Arc::clone(&members), Arc::clone(&chunks));
-    let files = Arc::new(Files::new(cluster_id, signed, of_members, of_chunks, files));
+    let files = Arc::new(Files::new(engine(cluster_id, signed, of_members, of_chunks), files));
     files.show_in(&metrics);
     shutdown.spawn("wipe idle sessions", Arc::clone(&files).sweep(shutdown.clone()));
     let directory = DirectoryServiceServer::from_arc(Arc::clone(&members))
@@ -247,7 +252,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .await
         .map_err(Error::Serve)?;
     if let Err(error) = shutdown.drain(DRAIN_TIMEOUT).await {
-        tracing::warn!(%error, "some work did not end in time");
+        tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
     }
     Ok(())
 }

@@ -3,26 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use coffer_service::metrics::{Metrics, MetricsError, Sample};
-
-/// Bytes of one API.
-#[derive(Default)]
-pub(crate) struct Served {
-    taken: AtomicU64,
-    given: AtomicU64,
-}
-
-impl Served {
-    /// Content that came.
-    pub(crate) fn take(&self, bytes: usize) {
-        self.taken.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-
-    /// Content that went.
-    pub(crate) fn give(&self, bytes: usize) {
-        self.given.fetch_add(bytes as u64, Ordering::Relaxed);
-    }
-}
+use coffer_files_api::Served;
+use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
 /// Bytes of both APIs.
 #[derive(Clone, Default)]
@@ -38,7 +20,7 @@ impl AllServed {
     pub(crate) fn shown_in(metrics: &Metrics) -> Result<Self, MetricsError> {
         let all = Self::default();
         let shown = all.clone();
-        let help = "Bytes of content that came in and went out, by API";
+        let help = "Content bytes received and sent, by API";
         metrics.counted("coffer_gateway_bytes_total", help, &["api", "direction"], move || {
             let bytes = [
                 ("sealed", "in", &shown.sealed.taken),

@@ -1,7 +1,7 @@
 //! Messages that cannot be read. The library answers them before any call is reached, as faults of the server and without
 //! a reason; here they become what they are, a fault of the caller.
 
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -16,10 +16,10 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
         Code::Internal => (
             Code::InvalidArgument,
             "MALFORMED",
-            "the request is not the message that this call takes",
+            "the request does not match this method's message type",
         ),
         Code::OutOfRange => {
-            let text = "the request is larger than any call takes; use an upload or a stream";
+            let text = "the request is too large; use an upload or a stream";
             (Code::OutOfRange, "CONTENT_TOO_LARGE", text)
         }
         _ => return answer,
@@ -30,7 +30,7 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
-    use coffer_service::status::reason_of;
+    use coffer_service::grpc::status::reason_of;
 
     use super::*;
 

@@ -6,12 +6,12 @@
 
 mod error;
 mod leading;
+pub(crate) mod metrics;
 mod open;
 mod upkeep;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,20 +19,20 @@ use coffer_join::token::JoinToken;
 use coffer_join::{Asking, JoinError, Newcomer};
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
-use coffer_model::signing::{PublicKey, Signer};
+use coffer_model::signing::Signer;
 use coffer_proto::internal::MemberStage;
 use coffer_proto::internal::join_service_server::JoinServiceServer;
 use coffer_proto::v1::audit_service_server::AuditServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
-use coffer_service::audit::Collect;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::health::{Health, alive_while};
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::process_status::ProcessWatch;
-use coffer_service::server::{GrpcServer, ServerLimits, ServerStats};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions, Watched};
+use coffer_service::observe::audit::Collect;
+use coffer_service::process::health::{Health, alive_while};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::process::status::ProcessWatch;
+use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::{ClientAuth, LiveTls, RELOAD_EVERY};
-use coffer_service::watch::{Watch, WatchError, WatchOptions, Watched};
 use openraft::SnapshotPolicy;
 use openraft::error::{InitializeError, RaftError};
 use tokio::net::{TcpListener, TcpSocket};
@@ -41,42 +41,45 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tower::Layer;
 
-pub use self::error::{InitError, MemberError};
+pub use self::error::MemberError;
 use self::leading::Leading;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, sweep, sync_mark};
-use crate::access::MemberContext;
-use crate::acts;
-use crate::admin::Admin;
-use crate::batch::{Batcher, Proposer};
-use crate::clock::Clock;
-use crate::cluster::Cluster;
+use crate::audit::{self, Events};
+use crate::cluster::clock::Clock;
+use crate::cluster::group::{Group, ROLE, Records, member_id};
+use crate::cluster::member_channels::MemberChannels;
+use crate::cluster::nodes::Nodes;
+use crate::cluster::silence::Silence;
 use crate::config::{Config, Timing};
-use crate::directory::Directory;
-use crate::duties::Duties;
-use crate::election::{self, HandOver};
-use crate::events::{self, Audit, Events};
-use crate::greeting::Greeter;
-use crate::group::{Group, ROLE, Records, member_id};
-use crate::guesses::Guesses;
-use crate::join::{Join, Vouching};
-use crate::listing::Listings;
-use crate::login::{Login, LoginCounters};
-use crate::machine::{Machine, PreparedCache};
-use crate::member_channels::MemberChannels;
-use crate::membership::Following;
-use crate::metrics as figures;
-use crate::network::{HigherVoteSender, Network};
-use crate::nodes::Nodes;
-use crate::positions::Positions;
-use crate::presence::{PeerCalls, Presence};
-use crate::raft::{Heartbeats, Leadership, Raft};
-use crate::reads::Reads;
-use crate::serve::{Internal, Snapshots, routes};
-use crate::silence::Silence;
-use crate::store::{Store, StoreError};
-use crate::truncation::{LogPolicy, Sent, Truncation};
-use crate::voting::{Candidacy, Voting};
+use crate::context::MemberContext;
+use crate::member::metrics as figures;
+use crate::raft::leadership::{Heartbeats, Leadership};
+use crate::raft::network::{HigherVoteSender, Network};
+use crate::raft::proposer::{Batcher, Proposer};
+use crate::raft::read_index::Reads;
+use crate::raft::voting::Voting;
+use crate::rpc::acts;
+use crate::rpc::admin::Admin;
+use crate::rpc::audit::Audit;
+use crate::rpc::cluster::Cluster;
+use crate::rpc::directory::Directory;
+use crate::rpc::directory::listing::Listings;
+use crate::rpc::directory::positions::Positions;
+use crate::rpc::join::{Join, Vouching};
+use crate::rpc::login::throttle::Guesses;
+use crate::rpc::login::{Login, LoginCounters};
+use crate::rpc::presence::{PeerCalls, Presence};
+use crate::rpc::serve::{Internal, Snapshots, routes};
+use crate::storage::machine::{Machine, PreparedCache};
+use crate::storage::store::{Store, StoreError};
+use crate::storage::truncation::{LogPolicy, Sent, Truncation};
+use crate::storage::types::Raft;
+use crate::tasks::duties::Duties;
+use crate::tasks::election::{self, HandOver};
+use crate::tasks::membership::Following;
+use crate::tasks::probe::Greeter;
+use crate::tasks::voting::Candidacy;
 
 /// How long requests that are under way at the end may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -106,13 +109,6 @@ const QUIET: [&str; 17] = [
 ];
 /// Entries in one message to another member; their bytes have a bound of their own.
 const APPEND_ENTRIES_MAX: u64 = 64;
-
-/// Prepares the volume of a new member and says who it is, so that an administrator can name it in the
-/// descriptor and have a certificate made for it. Doing it again gives the same answer.
-pub fn init(data_dir: &Path) -> Result<(MemberId, PublicKey), InitError> {
-    let identity = ProcessIdentity::load_or_create(data_dir, ROLE, None)?;
-    Ok((member_id(&identity), identity.public_key()))
-}
 
 /// Runs a member until `shutdown`, or until it cannot go on.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> {
@@ -321,12 +317,12 @@ impl Running {
             audit_log: config.audit_log.as_deref(),
             quiet: &QUIET,
             collect,
-            complete: Some(events::completing(&store)),
+            complete: Some(audit::completing(&store)),
             ..WatchOptions::new(ROLE)
         })?
         .with_actions(acts::actions());
         let metrics = watch.metrics();
-        let folder = config.data_dir.join(events::FOLDER);
+        let folder = config.data_dir.join(audit::FOLDER);
         let instance = group.identity.process_id().to_string();
         let lost = metrics.lost_events().clone();
         let events = Arc::new(Events::open(&folder, instance, config.audit_keep, lost));
@@ -394,7 +390,7 @@ impl Running {
             let (health, stop) = (health.clone(), tasks.token());
             tasks.spawn("plain health", async move {
                 if let Err(error) = health.serve_plain(listener, stop).await {
-                    tracing::warn!(%error, "health is not served any more");
+                    tracing::warn!(%error, "the health server stopped");
                 }
             });
         }
@@ -409,11 +405,12 @@ impl Running {
         tasks.spawn("unfinished logins", login.watch_attempts(watch.audit(), tasks.token()));
         if collect != Collect::Nothing {
             let (outbox, events, context) = (watch.outbox(), Arc::clone(&events), context.clone());
-            let delivered = events::deliver(outbox, events, context, tasks.token());
+            let delivered = crate::tasks::audit::deliver(outbox, events, context, tasks.token());
             tasks.spawn("audit events", delivered);
         }
         if collect != Collect::Nothing {
-            let sealing = events::seal_each_minute(events, context.clone(), tasks.token());
+            let sealing =
+                crate::tasks::audit::seal_each_minute(events, context.clone(), tasks.token());
             tasks.spawn("seals", sealing);
         }
         let compared = Clock::watch(Arc::clone(&group), channels_of_clock, tasks.token());
@@ -567,7 +564,7 @@ impl Running {
             .await;
         match succeeded {
             Ok(_) => tracing::info!("another member leads"),
-            Err(_) => tracing::warn!("no other member took the lead in time"),
+            Err(_) => tracing::warn!("timed out handing over leadership"),
         }
     }
 
@@ -584,7 +581,7 @@ impl Running {
         let _ = self.raft.shutdown().await;
         self.tasks.cancel();
         if let Err(error) = self.tasks.drain(DRAIN_TIMEOUT).await {
-            tracing::warn!(%error, "not all tasks ended in time");
+            tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
         #[cfg(test)]
         drop(self.duties);
@@ -669,7 +666,7 @@ async fn form_group(raft: Raft, greeter: Greeter, stop: CancellationToken) {
         Ok(()) => tracing::info!("the group is formed"),
         Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
         // Where Raft has stopped, the member ends by that.
-        Err(error) => tracing::error!(%error, "the group cannot be formed"),
+        Err(error) => tracing::error!(%error, "cannot initialise the Raft group"),
     }
 }
 

@@ -7,31 +7,32 @@
 //! asked for after each start.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
+use coffer_join::volume::{DESCRIPTORS, descriptor_name};
 use coffer_model::descriptor::{Descriptor, DescriptorError, Followed, SignedDescriptor};
 use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
-use coffer_service::moved::Moved;
+use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
 
 /// Where the descriptors after the first stand on the volume.
-pub(crate) const FOLDER: &str = "descriptors";
+pub(crate) const FOLDER: &str = DESCRIPTORS;
 
 /// Why something that members said of the cluster was not taken up.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ClusterError {
-    #[error("a member sent a descriptor that the one before it does not vouch for")]
+    #[error("a member sent a descriptor that is not a valid successor of the previous one")]
     Descriptor(#[from] DescriptorError),
-    #[error("a member sent a layout that does not verify")]
+    #[error("a member sent a layout that failed verification")]
     Layout(#[from] LayoutError),
-    #[error("the descriptors' folder cannot be used")]
+    #[error("cannot use the descriptor directory")]
     Folder(#[from] io::Error),
 }
 
@@ -96,13 +97,13 @@ impl Cluster {
         create_private_dir(&folder)?;
         let mut followed = Followed::new(first);
         while let Some(number) = followed.descriptor.number.checked_add(1) {
-            let bytes = match std::fs::read(folder.join(file_name(number))) {
+            let bytes = match std::fs::read(folder.join(descriptor_name(number))) {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error.into()),
             };
             if let Err(error) = step(&mut followed, &bytes, &id) {
-                tracing::warn!(%error, number, "a stored descriptor is damaged; it is asked for again");
+                tracing::warn!(%error, number, "a stored descriptor is damaged; fetching it again");
                 break;
             }
         }
@@ -158,8 +159,8 @@ impl Cluster {
             step(&mut followed, bytes, &self.id)?;
             let next = followed.descriptor.clone();
             // First on the volume: a node that was taken out must not serve again after a restart.
-            write_atomically(&self.folder.join(file_name(next.number)), bytes, PRIVATE_FILE)?;
-            tracing::info!(number = next.number, "another descriptor is in force");
+            write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
+            tracing::info!(number = next.number, "descriptor updated");
             *self.followed() = followed;
             let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
             view.descriptor = Arc::new(next);
@@ -197,24 +198,9 @@ impl Cluster {
     }
 }
 
-/// Gives the volume of a new node the signed descriptors after the first: it is named in one of them, and
-/// starts only if it is.
-pub fn install_descriptors(data_dir: &Path, successors: &[Vec<u8>]) -> io::Result<()> {
-    let folder = data_dir.join(FOLDER);
-    create_private_dir(&folder)?;
-    for (number, signed) in (1..).zip(successors) {
-        write_atomically(&folder.join(file_name(number)), signed, PRIVATE_FILE)?;
-    }
-    Ok(())
-}
-
 fn step(followed: &mut Followed, bytes: &[u8], cluster: &ClusterId) -> Result<(), DescriptorError> {
     let signed: SignedDescriptor = decode("cluster descriptor", bytes)?;
     followed.step(cluster, &signed)
-}
-
-fn file_name(number: u64) -> String {
-    format!("{number:016}")
 }
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Starting, serving and stopping.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use coffer_join::{Asking, JoinError, Newcomer};
 use coffer_model::descriptor::{Descriptor, DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, NodeId};
-use coffer_model::signing::{PublicKey, Signer};
+use coffer_model::signing::Signer;
 use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::AppendEventsRequest;
 use coffer_proto::internal::sibling_service_server::SiblingServiceServer;
 use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
-use coffer_service::audit::{Batch, Collect, Outbox};
-use coffer_service::background::Background;
-use coffer_service::health::{Health, alive_while};
-use coffer_service::identity::{IdentityError, ProcessIdentity};
-use coffer_service::pieces::InPieces;
-use coffer_service::process_status::ProcessWatch;
-use coffer_service::server::{GrpcServer, ServerLimits, ServerStats};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::grpc::pieces::InPieces;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
+use coffer_service::observe::audit::{Batch, Collect, Outbox};
+use coffer_service::process::background::Background;
+use coffer_service::process::health::{Health, alive_while};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::process::status::ProcessWatch;
+use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
-use coffer_service::watch::{Watch, WatchError, WatchOptions};
 use tokio::net::TcpListener;
 use tokio::sync::Mutex;
 use tonic::service::Routes;
@@ -32,12 +32,11 @@ use tower::Layer;
 
 use crate::callers::{Callers, client_limits};
 use crate::catch_up::CaughtUp;
-use crate::clock::LogClock;
-use crate::clock::now_unix_ms;
+use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::{self, Cluster};
-use crate::compact::Compactor;
-use crate::compare::{Comparer, Schedule};
-use crate::complete::{Completer, Gauges, as_ms};
+use crate::compact::{self, Compactor};
+use crate::compare::{self, Comparer, Schedule};
+use crate::complete::{self, Completer, Gauges, as_ms};
 use crate::config::Config;
 use crate::disk::Folder;
 use crate::history::History;
@@ -47,11 +46,10 @@ use crate::revocations::Revocations;
 use crate::scrub::{Meters, Pace, Scrubber};
 use crate::serve::{Served, Service};
 use crate::store::{Owner, Sizes, Store, StoreError};
-use crate::{compact, compare, complete};
 use coffer_tickets::Sessions;
 
 /// The role in a storage node's certificate and on its volume.
-pub const ROLE: &str = "storage";
+pub const ROLE: &str = coffer_join::volume::STORAGE;
 
 const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// How long what is under way at shutdown may take.
@@ -80,7 +78,8 @@ pub enum Error {
     Identity(#[source] IdentityError),
     /// The descriptor in force names other storage nodes.
     #[error(
-        "the cluster's descriptor does not name this node ({0}); an administrator has to add it, or has taken it out, or this is the wrong volume: `data_dir` says which"
+        "this node ({0}) is not in the cluster descriptor: it was never added, was removed, or has the wrong \
+         volume; check `data_dir`, or ask an administrator to add it"
     )]
     NotNamed(NodeId),
     /// The descriptors on the volume cannot be used.
@@ -115,13 +114,6 @@ pub enum Error {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// The id and key of the node whose volume is `data_dir`; made if it has none yet.
-pub fn init(data_dir: &Path) -> Result<(NodeId, PublicKey), Error> {
-    let identity =
-        ProcessIdentity::load_or_create(data_dir, ROLE, None).map_err(Error::Identity)?;
-    Ok((NodeId::from_bytes(*identity.id()), identity.public_key()))
-}
-
 /// Runs a storage node until `shutdown`.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     if !join_if_new(&config, &shutdown).await? {
@@ -145,7 +137,7 @@ async fn open_alive(config: Config, shutdown: &Shutdown) -> Result<Option<Node>,
     let opened = alive_while(health_listen, opening)
         .await
         .map_err(|source| Error::Listen { address: health_listen.unwrap_or(listen), source })?;
-    opened.map_err(|error| Error::Store(format!("opening it did not end: {error}")))?
+    opened.map_err(|error| Error::Store(format!("the open task failed: {error}")))?
 }
 
 /// Where a node listens.
@@ -240,7 +232,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         Error::Listen { address: config.health_listen.unwrap_or(config.listen), source }
     })?;
     match joined {
-        Ok(successors) => cluster::install_descriptors(&config.data_dir, &successors)
+        Ok(successors) => coffer_join::volume::install_descriptors(&config.data_dir, &successors)
             .map(|()| true)
             .map_err(|error| Error::Descriptors(error.to_string())),
         Err(JoinError::Dismissed) => Err(Error::NotNamed(id)),
@@ -457,7 +449,7 @@ impl Node {
         let drained = part.drain(DRAIN_TIMEOUT).await;
         drop(background);
         if let Err(error) = drained {
-            tracing::warn!(%error, "some work did not end in time");
+            tracing::warn!(%error, "some tasks did not stop before the shutdown timeout");
         }
         // The server and the loops have let go of the store, so the writer finishes and syncs.
         let _ = tokio::task::spawn_blocking(move || writer.join()).await;

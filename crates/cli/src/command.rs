@@ -1,332 +1,347 @@
 //! Every command there is. Those that talk to a cluster stand in the files below, each with what it takes, does and
 //! prints; `account`, `moment` and `path` have what several of them need. [`Command::run`] shows where the others are. A
-//! new one is a file, its `mod` and `use` line, a line in [`Command`], and one in [`Command::run`].
+//! new one is a file, its `mod` and `use` line, a line in [`Command`], one in [`Command::run`], and its name
+//! in a group of [`help`].
 
-mod access;
-mod account;
-mod audit;
-mod check;
-mod cp;
-mod df;
-mod discover;
-mod doctor;
-mod du;
-mod find;
-mod fingerprint;
-mod get;
-mod group;
-mod login;
-mod logout;
-mod ls;
-mod many;
-mod messages;
-mod mkdir;
-mod moment;
-mod mv;
-mod passwd;
-mod path;
-mod peer;
-mod peers;
-mod publish;
-mod put;
-mod quota;
-mod recover;
-mod register;
-mod restore;
-mod rm;
-mod rotate_keys;
-mod selected;
-mod sessions;
-mod share;
-mod shared;
-mod stat;
-mod status;
-mod sync;
-mod trash;
-mod tree;
-mod unshare;
-mod users;
-mod version;
-mod versions;
-mod whoami;
+pub(crate) mod account;
+pub(crate) mod admin;
+pub(crate) mod cluster;
+pub(crate) mod examples;
+pub(crate) mod files;
+pub(crate) mod help;
+pub(crate) mod history;
+pub(crate) mod manual;
+pub(crate) mod peers;
+#[cfg(feature = "server")]
+pub(crate) mod server;
+pub(crate) mod sharing;
 
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Subcommand;
-use coffer_client::TreeReport;
-use serde_json::Value;
+use clap::{Parser, Subcommand};
+use coffer_client::ClientError;
 
-use self::access::Access;
-use self::audit::AuditCommand;
-use self::check::Check;
-use self::cp::Cp;
-use self::du::Du;
-use self::find::Find;
-use self::fingerprint::Fingerprint;
-use self::get::{Cat, Get};
-use self::group::GroupCommand;
-use self::login::Login;
-use self::ls::Ls;
-use self::messages::{InboxArgs, Receive, Send};
-use self::mkdir::Mkdir;
-use self::mv::Mv;
-use self::passwd::Passwd;
-use self::peer::Peer;
-use self::peers::Peers;
-use self::publish::{Publish, Search, Unpublish};
-use self::put::{Put, transfer_json};
-pub(crate) use self::quota::with_figures;
-use self::recover::Recover;
-use self::register::Register;
-use self::restore::Restore;
-use self::rm::Rm;
-use self::rotate_keys::RotateKeys;
-use self::sessions::SessionCommand;
-use self::share::Share;
-use self::shared::Shared;
-use self::stat::Stat;
-use self::sync::Sync;
-use self::trash::Trash;
-use self::tree::Tree;
-use self::unshare::Unshare;
-use self::users::Users;
-use self::versions::Versions;
-use crate::admin::{
-    self, AdminCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand, VolumeRole,
+use self::admin::smoke_test;
+use crate::command::account::fingerprint::Fingerprint;
+use crate::command::account::login::Login;
+use crate::command::account::passwd::Passwd;
+use crate::command::account::recover::Recover;
+use crate::command::account::register::Register;
+use crate::command::account::sessions::SessionCommand;
+use crate::command::admin::cluster::ClusterCommand;
+use crate::command::admin::join::{self, JoinCommand};
+use crate::command::admin::smoke_test::TryArgs;
+use crate::command::admin::users::{UserCommand, Users};
+use crate::command::admin::{
+    AdminArgs, AdminCommand, CaCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand,
+    VolumeRole,
 };
-use crate::args::Global;
-use crate::bench::{self, BenchArgs};
-use crate::console::Console;
-use crate::dev::{self, DevArgs};
-use crate::exit::Partial;
-use crate::founding::Role;
-use crate::join::{self, JoinCommand};
-use crate::machines::{self, FoundArgs};
-use crate::output;
-use crate::pods::{self, ClusterSecretsArgs, TryArgs};
-use crate::roles::{self, AuthorityArgs, RoleArgs};
+use crate::command::cluster::audit::AuditCommand;
+use crate::command::files::check::Check;
+use crate::command::files::cp::Cp;
+use crate::command::files::du::Du;
+use crate::command::files::find::Find;
+use crate::command::files::get::{Cat, Get};
+use crate::command::files::ls::Ls;
+use crate::command::files::mkdir::Mkdir;
+use crate::command::files::mv::Mv;
+use crate::command::files::put::Put;
+use crate::command::files::rm::Rm;
+use crate::command::files::stat::Stat;
+use crate::command::files::sync::Sync;
+use crate::command::files::tree::Tree;
+use crate::command::history::restore::Restore;
+use crate::command::history::trash::Trash;
+use crate::command::history::versions::Versions;
+use crate::command::peers::list::Peers;
+use crate::command::peers::messages::{InboxArgs, Receive, Send};
+use crate::command::peers::peer::Peer;
+use crate::command::peers::publish::{Publish, Search, Unpublish};
+use crate::command::sharing::access::Access;
+use crate::command::sharing::group::GroupCommand;
+use crate::command::sharing::rotate_keys::RotateKeys;
+use crate::command::sharing::share::Share;
+use crate::command::sharing::shared::Shared;
+use crate::command::sharing::unshare::Unshare;
+use crate::context::Console;
+use crate::provision::machines::{self, FoundArgs};
+use crate::ui::args::Global;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RepairCommand {
-    /// What each node lacks, and how fast it comes
+    /// Show missing replicas and repair progress for each node
     Status,
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScrubCommand {
-    /// What was found damaged and waits for a new copy
+    /// Show corrupt chunks that are awaiting repair
     Status,
 }
 
 #[derive(Debug, Subcommand)]
+pub(crate) enum QuotaCommand {
+    /// Set a user's quota or the default quota (administrators only)
+    ///
+    /// Without SIZE, `coffer quota set` shows the quota of the group named "set".
+    Set {
+        /// The user [default: all users without an individual quota]
+        #[arg(long, requires = "size")]
+        user: Option<String>,
+        /// The limit, such as 500M or 1.5G, or `none` to remove it
+        size: Option<String>,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+#[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a user, print its recovery code, and log in
+    /// Create an account, print its recovery code and log in
     Register(Register),
-    /// Log in; the session lasts 12 hours and is kept in memory only
+    /// Log in for 12 hours; the session is kept in memory only
     Login(Login),
-    /// End the session
+    /// Log out
     Logout,
-    /// Your open sessions: list them, end some
+    /// List or revoke your sessions
     #[command(subcommand, name = "session")]
     Sessions(SessionCommand),
-    /// Change the password, and with --new-code the recovery code
+    /// Change your password, recovery code or keys
     Passwd(Passwd),
-    /// Set a new password with the recovery code, and get a new code
+    /// Reset your password with the recovery code
     ///
-    /// For who has lost the password. The old password and the old code are good for nothing afterwards;
-    /// files stay as they are. All sessions end that are open.
+    /// Prints a new recovery code and revokes all open sessions. The previous password and code stop working. Your
+    /// files are not affected.
     Recover(Recover),
-    /// Who is logged in, where, and until when
+    /// Show the current user, server and session expiry
     Whoami,
-    /// Store a file, a directory (-r), or standard input (-)
+    /// Upload files, directories or standard input
+    #[command(visible_alias = "upload")]
     Put(Put),
-    /// Fetch a file, a directory (-r), or to standard output (-)
+    /// Download files or directories
+    #[command(visible_alias = "download")]
     Get(Get),
-    /// Make one directory like another, local to remote or remote to local
+    /// Make a target directory match a source directory
     ///
-    /// First it says what it would do: `+` what the target lacks, `~` what differs, `-` what only the
-    /// target has (with --delete). With --yes it does it. Names are compared by kind, size, mode and time
-    /// of the last change. Deleted remote files can be brought back with `restore`.
+    /// One directory is local and the other remote. Without --yes, only previews the changes: `+` to add, `~` to
+    /// update and `-` to delete (with --delete). Entries are compared by type, size, mode and modification time.
+    /// Use `coffer restore` to recover deleted remote files.
     Sync(Sync),
-    /// Print a file
+    /// Write files to standard output
     Cat(Cat),
-    /// List a directory
+    /// List directory contents
     Ls(Ls),
-    /// Draw a directory and everything below it
+    /// Show a directory as a tree
     Tree(Tree),
-    /// Find names below a directory; names are searched on this machine, no server sees them
-    Find(Find),
-    /// Sum up sizes of current versions, directory by directory
-    Du(Du),
-    /// How much room the storage nodes have
-    Df,
-    /// What your own files use, and what they may use
+    /// Find files by name, type or size
     ///
-    /// Older versions count, and what was deleted until it is purged, which is when the retention that
-    /// administrators ordered is over.
+    /// The search runs on this machine. Servers never see names or patterns.
+    Find(Find),
+    /// Show directory sizes, counting current versions only
+    Du(Du),
+    /// Show used and free space on the servers
+    Df,
+    /// Show your usage and quota, or set quotas
+    ///
+    /// Usage includes previous versions, and deleted files until the retention period ends.
+    #[command(disable_help_subcommand = true)]
     Quota {
         /// Show the usage and quota of this group instead; you must be a member
         group: Option<String>,
+        #[command(subcommand)]
+        command: Option<QuotaCommand>,
     },
-    /// Everything about one file or directory
+    /// Show the metadata of files or directories
     Stat(Stat),
-    /// Give a user or group access to a file or directory, with everything below it
+    /// Give a user or group access to a file or directory
     Share(Share),
     /// Revoke a user's access
     Unshare(Unshare),
-    /// Rotate the keys at and below a path; this protects later writes
+    /// Rotate the keys of a path to protect future writes
     RotateKeys(RotateKeys),
-    /// Who can open a path, and why; or what somebody can open
+    /// Show who can access a path, or what a user can access
     Access(Access),
-    /// List what others have shared with you, or you with others
+    /// List items shared with you or by you
     Shared(Shared),
-    /// The log of who did what
+    /// Query the audit log
     #[command(subcommand)]
     Audit(AuditCommand),
-    /// Groups of users: what is shared with a group is there for whoever is in it
+    /// Create and manage groups of users
     #[command(subcommand)]
     Group(GroupCommand),
     /// Find clusters on the local network
     Discover,
-    /// Take part with this machine: give others what you have read, and be seen online
+    /// Stay online and serve cached chunks to other users
     ///
-    /// Runs until it is stopped, whenever you are logged in. Others get sealed chunks, and only of files that they may read.
-    /// deploy/systemd has a unit that starts it with your desktop.
+    /// Runs until stopped and is active while you are logged in. Other users receive only encrypted chunks, and
+    /// only of files they can read. To start it with your desktop, use the unit in deploy/systemd.
     Peer(Box<Peer>),
-    /// List who is online: your own machines, those of people who share with you, and those that everybody may see
+    /// List peers that are online
+    ///
+    /// Shows your own machines, those of users who share with you, and those visible to everyone.
     Peers(Peers),
-    /// Put a copy of a file or directory where everybody in the cluster can find and fetch it
+    /// Publish a copy of a file or directory to all users
     ///
-    /// Every server can read it as well. Before that, all names are shown that become visible.
+    /// Servers can also read published files. Lists the names that will become visible and asks for confirmation.
     Publish(Publish),
-    /// Take back what you have published
+    /// Remove a publication
     Unpublish(Unpublish),
-    /// Search what people have published
+    /// Search published files
     Search(Search),
-    /// Send somebody a text or a file
+    /// Send a message or files to a user or group
     Send(Send),
-    /// Show new messages, each once on all of your machines
+    /// Show new messages
+    ///
+    /// A message shown on one of your machines is marked as read on all of them.
     Inbox(InboxArgs),
-    /// Fetch the files that others have sent you
+    /// Download files that were sent to you
     Receive(Receive),
-    /// Show the key by which you know somebody, to compare it with what that person sees
+    /// Show a user's key fingerprint for verification
     Fingerprint(Fingerprint),
-    /// Make a directory
+    /// Create directories
     Mkdir(Mkdir),
-    /// Move or rename
+    /// Move or rename files and directories
     Mv(Mv),
-    /// Copy; the copy is sealed anew
+    /// Copy files (re-encrypts the data)
     Cp(Cp),
-    /// Delete; every version is kept and `restore` brings it back, for as long as `trash` says
+    /// Move files or directories to the trash
+    ///
+    /// `coffer restore` recovers them, with all versions, until the time that `coffer trash` shows.
     Rm(Rm),
-    /// Bring back anything that a path has held, or a whole directory as it was
+    /// Restore a deleted file, a version or a directory
     ///
-    /// `restore PATH` brings back what was deleted under a name, also a single file of a deleted directory; `--version` any
-    /// row of `versions`, and what is in its place goes to the trash. `restore --at yesterday DIRECTORY` sets everything below a
-    /// directory back: first it shows what that changes, and what others change meanwhile is left alone.
+    /// `restore PATH` recovers the item last deleted at PATH, including a single file from a deleted directory.
+    ///
+    /// `restore --version N PATH` recovers any version listed by `coffer versions`. Whatever it replaces moves to
+    /// the trash.
+    ///
+    /// `restore --at TIME DIRECTORY` rolls back a whole directory. It previews the changes first and skips files
+    /// that others modify during the restore.
     Restore(Restore),
-    /// List what was deleted below a path, and until when it is kept
+    /// List deleted items and when they will be purged
     Trash(Trash),
-    /// List all that a path has held, newest first, also before it was deleted or replaced
-    Versions(Versions),
-    /// The state of the cluster: what is wrong first, then room, copies, members and nodes
-    Status,
-    /// Look at one thing after another, and say what is wrong and what to do about it
+    /// List the versions of a path, newest first
     ///
-    /// From this machine's session and clock, and each gateway that --server names, to the cluster's disks. Ends with
-    /// 15 when something is wrong.
+    /// Includes files that were deleted or replaced at this path.
+    #[command(visible_alias = "history")]
+    Versions(Versions),
+    /// Show cluster health, capacity and servers
+    Status,
+    /// Run diagnostics and suggest fixes
+    ///
+    /// Checks the local session and clock, each gateway in --server, and the cluster. Exits with 15 if it finds a
+    /// problem.
     Doctor {
-        /// For a cron job: print only what is to be done, and end with 15 for a warning as well
+        /// Print only problems and warnings, and exit with 15 for either (for cron jobs)
         #[arg(short, long)]
         quiet: bool,
     },
-    /// Read files back without writing them anywhere, and name those that are damaged
+    /// Verify that files can be read
     ///
-    /// Reads the present version of everything below the paths from the storage nodes. Ends with 14 if something cannot be
-    /// read.
+    /// Reads the current version of each file from the storage nodes, discards the data and lists damaged files.
+    /// Exits with 14 if any file cannot be read.
     Check(Check),
-    /// Copies that are missing
+    /// Show the progress of replica repair
     #[command(subcommand)]
     Repair(RepairCommand),
-    /// Reading everything back
+    /// Show the results of background integrity checks
     #[command(subcommand)]
     Scrub(ScrubCommand),
-    /// Versions of this program and of the cluster
+    /// Show the client and cluster versions
     Version,
-    /// Measure a cluster of processes on this machine, beside what the machine could do at best
-    Bench(BenchArgs),
-    /// Print what makes a shell complete commands and options
+    /// Print a shell completion script
     Completion {
-        /// Which shell
+        /// The shell to generate the script for
         shell: clap_complete::Shell,
     },
-    /// Write manual pages, one for each command
+    /// Generate man pages
     Man {
-        /// Into this folder
+        /// The output directory
         dir: PathBuf,
     },
-    /// Storage nodes: take them in, drain them, take them out
+    /// Add, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Metadata members: take them in, replace them, take them out
+    /// Add, replace and remove metadata members
     #[command(subcommand)]
     Member(MemberCommand),
-    /// The layout: which storage nodes hold what
+    /// Show or change the placement of data on storage nodes
     #[command(subcommand)]
     Layout(LayoutCommand),
-    /// Administrators: who they are, and how they sign together
+    /// Manage administrators, proposals and the CA
     #[command(subcommand)]
     Admin(AdminCommand),
-    /// List users and groups, and what they use; for administrators
+    /// Create a cluster and change its settings
+    #[command(subcommand)]
+    Cluster(ClusterCommand),
+    /// List, invite and suspend users
+    #[command(subcommand)]
+    User(UserCommand),
+    /// Same as `coffer user list`
+    #[command(hide = true)]
     Users(Users),
-    /// Orders for the whole cluster: retention, quotas, invites
-    #[command(subcommand)]
+    /// Same as `coffer cluster set`, `coffer quota set` and `coffer user`
+    #[command(subcommand, hide = true)]
     Order(OrderCommand),
-    /// How lost volumes are replaced without an administrator
-    #[command(subcommand)]
+    /// Same as `coffer cluster auto-replace`
+    #[command(subcommand, hide = true)]
     Join(JoinCommand),
-    /// Prepare the volume of a new storage node or member, and print its id and key
+    /// Initialize a server volume and print its ID and key
     Volume {
-        /// What it is for
+        /// The server role that will use the volume
         #[arg(long)]
         role: VolumeRole,
-        /// The volume
+        /// The volume's directory
         dir: PathBuf,
     },
-    /// Make the folders of a cluster that runs on several machines
+    /// Same as `coffer cluster init`, `renew-certs` and `add-machine`
+    #[command(hide = true)]
     Found(FoundArgs),
-    /// Run a whole cluster on this machine
-    Dev(DevArgs),
-    /// Put a sealed file into a cluster, get it back, compare and remove it
+    /// Test a cluster by uploading and downloading a file
     ///
-    /// With an account of its own, which is made at the first time. Nothing is kept on this machine.
+    /// Uploads a file, downloads and compares it, then deletes it. Uses a dedicated account, created on first use,
+    /// and keeps no local state.
+    #[command(name = "smoke-test", alias = "try")]
     Try(TryArgs),
-    /// Make the secrets of a new cluster that founds itself, where there are none
-    ///
-    /// In Kubernetes it runs in a pod, before a cluster is installed. What is there is never changed.
-    ClusterSecrets(ClusterSecretsArgs),
-    /// Server role: the authority, which issues certificates and founds the cluster
-    Authority(AuthorityArgs),
-    /// Server role: a metadata member
-    Metadata(RoleArgs),
-    /// Server role: a storage node
-    Storage(RoleArgs),
-    /// Server role: a gateway
-    Gateway(RoleArgs),
+    #[cfg(feature = "server")]
+    #[command(flatten)]
+    Server(server::ServerCommand),
 }
 
 impl Command {
+    /// Maps the spellings of one operation to a single variant.
+    fn resolved(self) -> Self {
+        match self {
+            Self::Cluster(command) => command.into(),
+            Self::User(command) => command.into(),
+            Self::Quota { group: None, command: Some(QuotaCommand::Set { user, size, admin }) } => {
+                match size {
+                    Some(bytes) => Self::Order(OrderCommand::Quota { user, bytes, admin }),
+                    None => Self::Quota { group: Some("set".to_owned()), command: None },
+                }
+            }
+            Self::Admin(AdminCommand::NewAuthority(args)) => {
+                Self::Admin(AdminCommand::Ca(CaCommand::Create(args)))
+            }
+            Self::Admin(AdminCommand::Authority(args)) => {
+                Self::Admin(AdminCommand::Ca(CaCommand::Trust(args)))
+            }
+            command => command,
+        }
+    }
+
     pub(crate) async fn run(self, global: Global) -> Result<()> {
         let console = Console { global };
-        match self {
+        match self.resolved() {
+            Self::Cluster(_) | Self::User(_) => unreachable!("resolved to another variant"),
             Self::Register(args) => args.run(&console).await,
             Self::Login(args) => args.run(&console).await,
             Self::Sessions(command) => command.run(&console).await,
-            Self::Logout => logout::run(&console).await,
+            Self::Logout => account::logout::run(&console).await,
             Self::Passwd(args) => args.run(&console).await,
             Self::Recover(args) => args.run(&console).await,
-            Self::Whoami => whoami::run(&console).await,
+            Self::Whoami => account::whoami::run(&console).await,
             Self::Put(args) => args.run(&console).await,
             Self::Get(args) => args.run(&console).await,
             Self::Sync(args) => args.run(&console).await,
@@ -335,8 +350,14 @@ impl Command {
             Self::Tree(args) => args.run(&console).await,
             Self::Find(args) => args.run(&console).await,
             Self::Du(args) => args.run(&console).await,
-            Self::Df => df::run(&console).await,
-            Self::Quota { group } => quota::run(&console, group.as_deref()).await,
+            Self::Df => cluster::df::run(&console).await,
+            Self::Quota { group, command: None } => {
+                account::quota::run(&console, group.as_deref()).await
+            }
+            Self::Quota { command: Some(_), .. } => {
+                let what = "unexpected name before `set`; use `coffer quota set --user NAME SIZE`";
+                Err(ClientError::Invalid { what: what.to_owned() }.into())
+            }
             Self::Stat(args) => args.run(&console).await,
             Self::Share(args) => args.run(&console).await,
             Self::Unshare(args) => args.run(&console).await,
@@ -345,7 +366,7 @@ impl Command {
             Self::Shared(args) => args.run(&console).await,
             Self::Audit(command) => command.run(&console).await,
             Self::Group(command) => command.run(&console).await,
-            Self::Discover => discover::run(&console).await,
+            Self::Discover => peers::discover::run(&console).await,
             Self::Peer(args) => args.run(&console).await,
             Self::Peers(args) => args.run(&console).await,
             Self::Publish(args) => args.run(&console).await,
@@ -367,15 +388,12 @@ impl Command {
             Self::Check(args) => args.run(&console).await,
             Self::Repair(RepairCommand::Status) => console.repair_status().await,
             Self::Scrub(ScrubCommand::Status) => console.scrub_status().await,
-            Self::Version => version::run(&console).await,
-            Self::Bench(args) => {
-                bench::run(args, console.global.path.into(), console.global.json).await
-            }
+            Self::Version => cluster::version::run(&console).await,
             Self::Completion { shell } => {
-                output::completion(shell);
+                manual::completion(shell);
                 Ok(())
             }
-            Self::Man { dir } => output::man_pages(&dir),
+            Self::Man { dir } => manual::man_pages(&dir),
             Self::Node(command) => admin::node(console.global, command).await,
             Self::Member(command) => admin::member(console.global, command).await,
             Self::Layout(command) => admin::layout(console.global, command).await,
@@ -385,39 +403,44 @@ impl Command {
             Self::Join(command) => join::run(console.global, command).await,
             Self::Volume { role, dir } => admin::volume(&console.global, role, &dir),
             Self::Found(args) => machines::run(&console.global, &args).await,
-            Self::Dev(args) => dev::run(args).await,
-            Self::Try(args) => pods::try_out(console.global, args).await,
-            Self::ClusterSecrets(args) => pods::cluster_secrets(&console.global, args).await,
-            Self::Authority(args) => roles::authority(args).await,
-            Self::Metadata(args) => roles::run(Role::Metadata, args).await,
-            Self::Storage(args) => roles::run(Role::Storage, args).await,
-            Self::Gateway(args) => roles::run(Role::Gateway, args).await,
+            #[cfg(feature = "server")]
+            Self::Server(command) => command.run(console.global).await,
+            Self::Try(args) => smoke_test::try_out(console.global, args).await,
         }
     }
 }
 
-/// Says what became of a tree. Some files that failed are an error of their own.
-fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
-    let mut value = transfer_json(&report.transfer);
-    if let Value::Object(fields) = &mut value {
-        for (key, number) in [
-            ("files", report.files),
-            ("directories", report.directories),
-            ("symlinks", report.symlinks),
-            ("bytes", report.bytes),
-            ("failed", report.failed),
-            ("passed_over", report.passed_over),
-        ] {
-            fields.insert(key.to_owned(), number.into());
-        }
-    }
-    let text = format!(
-        "{verb}: {} files, {} directories, {} symlinks, {}",
-        report.files,
-        report.directories,
-        report.symlinks,
-        output::size_text(report.bytes)
-    );
-    console.told(&value, &text);
-    if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
+/// Encrypted, versioned file storage that you run yourself.
+///
+/// Files and their names are encrypted and signed on this machine, and verified when they are read.
+/// Remote paths are absolute: /alice/docs/report.pdf.
+#[derive(Debug, Parser)]
+#[command(name = "coffer", version, after_help = EXIT_CODES)]
+pub(crate) struct Cli {
+    #[command(flatten)]
+    pub(crate) global: Global,
+    #[command(subcommand)]
+    pub(crate) command: Command,
 }
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  other error
+  2  invalid command line
+  3  not found
+  4  already exists
+  5  conflict with a concurrent change
+  6  permission denied
+  7  wrong password or recovery code
+  8  not logged in, or session expired
+  9  cluster unreachable or not ready
+ 10  a server's response failed verification (forged, incomplete or stale)
+ 11  invalid name or argument
+ 12  not a directory, is a directory, or directory not empty
+ 13  local disk, file or clock error
+ 14  some files failed; each is listed
+ 15  `doctor` found a problem
+ 16  proposal signed but not applied; it needs more signatures or `admin submit`
+ 17  invalid server configuration, or an invalid file that it refers to
+ 18  a server volume or key directory is in use, corrupt or has the wrong identity";

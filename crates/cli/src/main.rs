@@ -1,38 +1,28 @@
 //! The one binary, `coffer`: what users type, the server roles, and a whole cluster for development.
-//! It only wires: every decision is in the crates it calls.
+//! Without the `server` feature it has only the commands for users and administrators.
 
-mod admin;
-mod args;
+#[cfg(feature = "server")]
 mod bench;
 mod command;
-mod console;
-mod dev;
-mod examples;
-mod exit;
-mod founding;
+mod context;
 mod health;
-mod join;
-mod machines;
-mod output;
-mod parts;
-mod password;
-mod pods;
-mod ports;
-mod progress;
-mod roles;
-mod sizes;
+mod provision;
+#[cfg(feature = "server")]
+mod server;
 mod traced;
+mod ui;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use clap::{CommandFactory, FromArgMatches};
+use clap::FromArgMatches;
 use mimalloc::MiMalloc;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::args::Cli;
-use crate::command::Command;
-use crate::examples::with_examples;
+use crate::command::Cli;
+use crate::command::help::command_line;
+use crate::context::BLOCKING_THREADS_MAX;
+use crate::ui::{exit, output};
 
 // glibc's allocator gives large buffers back to the system and takes them again all the time.
 #[global_allocator]
@@ -41,16 +31,12 @@ static ALLOCATOR: MiMalloc = MiMalloc;
 /// The exit code of a wrong command line.
 const USAGE: u8 = 2;
 
-/// Threads for what waits for a disk. Each keeps some megabytes for what it allocates, so hundreds of them
-/// would take more memory than everything else.
-const BLOCKING_THREADS_MAX: usize = 32;
-
 fn main() -> ExitCode {
     allow_all_files();
     if std::env::args_os().any(|argument| argument == "--json") {
         output::for_programs();
     }
-    let matches = with_examples(Cli::command())
+    let matches = command_line()
         .try_get_matches_from(as_typed(std::env::args_os()))
         .unwrap_or_else(|error| refuse(&error));
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
@@ -58,11 +44,9 @@ fn main() -> ExitCode {
     if !cli.global.json {
         coffer_client::when_waiting(output::remark);
     }
-    if let Err(error) = processor_is_good_enough() {
+    #[cfg(feature = "server")]
+    if let Err(error) = server::host::prepare(name == "metadata") {
         return exit::fail(&error);
-    }
-    if matches!(cli.command, Command::Metadata(_)) {
-        without_huge_pages();
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .max_blocking_threads(BLOCKING_THREADS_MAX)
@@ -99,6 +83,18 @@ fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
 
 /// Ends with what is wrong with the command line, or with the help that was asked for.
 fn refuse(error: &clap::Error) -> ! {
+    #[cfg(not(feature = "server"))]
+    if let Some(clap::error::ContextValue::String(name)) =
+        error.get(clap::error::ContextKind::InvalidSubcommand)
+        && ["authority", "bench", "cluster-secrets", "dev", "gateway", "metadata", "storage"]
+            .contains(&name.as_str())
+    {
+        let text = format!(
+            "this is a client-only build; for `coffer {name}`, install without --no-default-features"
+        );
+        output::report_as(USAGE, &text);
+        std::process::exit(i32::from(USAGE));
+    }
     if error.use_stderr() && output::is_for_programs() {
         let text = error.render().to_string();
         output::report_as(USAGE, text.trim_start_matches("error: ").trim_end());
@@ -113,24 +109,6 @@ fn allow_all_files() {
     let limit = getrlimit(Resource::Nofile);
     // If that is refused, it goes on with fewer: who keeps many open keeps to a share of what is allowed.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
-}
-
-/// The store is compiled for instructions that processors have had since 2010; on an older one it would die in the
-/// middle of its work.
-fn processor_is_good_enough() -> anyhow::Result<()> {
-    #[cfg(target_arch = "x86_64")]
-    anyhow::ensure!(
-        is_x86_feature_detected!("sse4.2") && is_x86_feature_detected!("pclmulqdq"),
-        "this program needs a processor with SSE 4.2 and PCLMULQDQ: run it on another machine"
-    );
-    Ok(())
-}
-
-/// Each of the many threads of a metadata member takes memory from the allocator in places of its own. Were those
-/// huge pages, two thirds of what is resident would be zeroes that nobody ever touched.
-fn without_huge_pages() {
-    // Where the system does not know of them there are none.
-    let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 
 #[cfg(test)]

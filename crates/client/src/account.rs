@@ -2,7 +2,6 @@
 //! opened with what the password gives, and compared with the user's signed record.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use coffer_crypto::content::{Attrs, Mode, Xattrs};
 use coffer_crypto::error::CryptoError;
@@ -30,21 +29,23 @@ use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::session::{Certificate, SESSION_MS_MAX, Scope, SignedCertificate};
 use coffer_model::signing::{PublicKey, Signer};
 use coffer_proto::v1 as pb;
-use coffer_service::status::reason_of;
+use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
-use crate::change::{PlannedOp, Signing, Submitted, submit};
-use crate::clock::LogClock;
-use crate::contact::{Endpoint, Pinned, StateDir};
-use crate::error::ClientError;
-use crate::node::{FIRST_KEY, Keys, seal_attributes};
+use crate::local::state_dir::StateDir;
+use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
+use crate::metadata::verify::{Checked, Verifier, user_record};
 use crate::session::Session;
-use crate::state::SessionState;
+use crate::session::state::SessionState;
+use crate::transport::pinning::{Endpoint, Pinned};
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
-use crate::verify::{Checked, Verifier, user_record};
+use crate::types::clock::{LogClock, now_ns};
+use crate::types::error::ClientError;
 
 mod pins;
 mod renewal;
+pub(crate) mod sessions;
 #[cfg(test)]
 pub(crate) use renewal::NewKeys;
 
@@ -54,8 +55,6 @@ const LOGIN_EXPIRED: &str = "LOGIN_EXPIRED";
 const LOGIN_ATTEMPTS: u32 = 3;
 /// How often a session is signed anew because log time was guessed wrong.
 const SESSION_ATTEMPTS: u32 = 3;
-/// Permission bits of a new home.
-pub(crate) const HOME_MODE: u32 = 0o755;
 
 /// A cluster somebody wants to use, before they are logged in.
 pub struct Engine {
@@ -411,7 +410,9 @@ impl Engine {
         let submitted = match submit(&by, &opened.identity, &ops).await {
             // Members of an earlier release do not know how to end sessions, and refuse both.
             Err(ClientError::Refused { .. }) if ops.len() > 1 => {
-                tracing::warn!("the sessions that are open stay so: the cluster is being updated");
+                tracing::warn!(
+                    "existing sessions were not revoked because the cluster is being upgraded"
+                );
                 submit(&by, &opened.identity, &ops[..1]).await
             }
             submitted => submitted,
@@ -464,7 +465,7 @@ impl Engine {
         let (record, export_key) = finished.await.map_err(|_| ClientError::Stopped)??;
         // The members derive the password's key from it at each login.
         if !matches!(answer.credential.len(), 0 | CREDENTIAL_BYTES) {
-            return Err(ClientError::tampered("the credential id has another length"));
+            return Err(ClientError::tampered("the credential ID has the wrong length"));
         }
         Ok(([answer.credential.as_ref(), &record].concat(), export_key, answer))
     }
@@ -689,12 +690,12 @@ fn open_account(
 /// The sealed keyring, if it is the one the user record names.
 fn check_keyring(user: &UserLeaf, blob: &[u8]) -> Result<SealedKeyring, ClientError> {
     if payload_hash(blob) != user.keyring {
-        return Err(ClientError::tampered("the keyring is not the one the user record names"));
+        return Err(ClientError::tampered("the keyring does not match the user record"));
     }
     let sealed = SealedKeyring::decode(blob)?;
     if sealed.epoch() != user.keyring_epoch {
         return Err(ClientError::RolledBack {
-            what: "the keyring is not of the epoch the user record names".to_owned(),
+            what: "the keyring epoch does not match the user record".to_owned(),
         });
     }
     Ok(sealed)
@@ -781,10 +782,4 @@ pub(crate) fn register_op(
     let mut blobs = vec![sealed_keyring, login_record, sealed_attrs];
     blobs.extend(options.invite.clone());
     Ok((user, PlannedOp::new(op, blobs)))
-}
-
-/// This machine's clock, as files have it.
-pub(crate) fn now_ns() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
 }

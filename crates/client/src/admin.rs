@@ -5,6 +5,8 @@
 //! each on a machine of their own, and is then submitted. Where one signature is enough, the same three
 //! steps follow each other at once.
 
+pub(crate) mod audit;
+
 use coffer_model::descriptor::{Descriptor, Followed};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
@@ -16,11 +18,12 @@ use coffer_model::signing::{PublicKey, Signer};
 use coffer_model::users::{USER_QUERY_MS_MAX, UserQuery};
 use coffer_proto::v1 as pb;
 
-use crate::clock::own_ms;
-use crate::contact::{Endpoint, Pinned, StateDir, later};
-use crate::error::ClientError;
+use crate::local::state_dir::StateDir;
+use crate::namespace::usage;
+use crate::transport::pinning::{Endpoint, Pinned, later};
 use crate::transport::{GatewayTransport, Transport};
-use crate::usage;
+use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
 
 /// A cluster, as an administrator sees it.
 pub struct Administration {
@@ -210,7 +213,8 @@ impl Administration {
         if is_meant {
             return Ok(());
         }
-        let what = format!("this order is not about {user}, whom it names; do not sign it");
+        let what =
+            format!("this order names {user} but applies to a different user; do not sign it");
         Err(ClientError::Invalid { what })
     }
 

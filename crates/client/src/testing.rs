@@ -35,16 +35,17 @@ use coffer_model::signing::{Domain, Signer};
 use coffer_model::ticket::{Grant, Ticket};
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
-use crate::change::{Signing, Submitted, submit};
-use crate::clock::LogClock;
-use crate::contact::{Pinned, StateDir};
+use crate::local::state_dir::StateDir;
+use crate::metadata::commit::{Signing, Submitted, submit};
 use crate::session::Session;
-use crate::state::SessionState;
+use crate::session::state::SessionState;
+use crate::transport::pinning::Pinned;
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
+use crate::types::clock::LogClock;
 
 pub(crate) mod peers;
 
@@ -1059,6 +1060,10 @@ impl Transport for FakeCluster {
         request: pb::RenewReceiptsRequest,
     ) -> Answer<'a, pb::RenewReceiptsResponse> {
         ready(Ok(self.renew_now(request)))
+    }
+
+    fn local_ms(&self) -> u64 {
+        query::log_time(&self.state().tables).unwrap().unix_ms()
     }
 
     fn doubt(&self) {

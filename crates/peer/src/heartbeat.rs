@@ -7,9 +7,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use coffer_client::{CacheState, ClientError, Session};
 use coffer_discovery::{interfaces, network_changed};
 use coffer_model::id::InodeId;
-use coffer_proto::FILES_PER_PEER;
-use coffer_proto::v1 as pb;
-use coffer_service::shutdown::Shutdown;
+use coffer_proto::{FILES_PER_PEER, v1 as pb};
+use coffer_service::process::shutdown::Shutdown;
 use coffer_tickets::Present;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -90,7 +89,7 @@ impl Heartbeat {
                 }
                 Ok(Err(error)) if error.is_temporary() => {
                     if !std::mem::replace(&mut is_refused, true) {
-                        tracing::warn!(%error, "the cluster does not take note of this machine");
+                        tracing::warn!(%error, "cannot register this peer with the cluster");
                     }
                     NEXT
                 }

@@ -24,10 +24,10 @@ use coffer_model::id::ClusterId;
 use coffer_model::name::RemotePath;
 use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
-use coffer_service::one_box::OneBoxError;
-use coffer_service::peer_certificate::peer_certificate_into;
-use coffer_service::server::{GrpcServer, ServerLimits};
-use coffer_service::shutdown::Shutdown;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::ca::OneBoxError;
+use coffer_service::tls::peer_certificate::peer_certificate_into;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError, read_certificates};
 use coffer_tickets::{Audience, Authorizer, Sessions};
 use tokio::net::TcpListener;
@@ -90,7 +90,7 @@ pub enum PeerError {
         source: io::Error,
     },
     /// Another process does the same for this user.
-    #[error("a peer runs for this user already")]
+    #[error("a peer is already running for this user")]
     Running,
     /// No certificate can be made.
     #[error(transparent)]
@@ -108,7 +108,7 @@ pub enum PeerError {
         source: io::Error,
     },
     /// The server ended.
-    #[error("the server of this machine ended")]
+    #[error("the peer's server stopped")]
     Serve(#[source] tonic::transport::Error),
 }
 
@@ -223,7 +223,7 @@ async fn tidy(
                 });
             }
             Ok(Err(error)) => {
-                tracing::warn!(%error, "the chunks of this machine cannot be looked through")
+                tracing::warn!(%error, "cannot scan the local chunk cache")
             }
             Err(_) => return,
         }

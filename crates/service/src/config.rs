@@ -20,8 +20,8 @@
 //! Each value can be set from the environment: `tls.key` of a role with the prefix `COFFER_NODE` is
 //! `COFFER_NODE__TLS__KEY`, and wins over the file. Levels are parted by two underscores, also after
 //! the prefix, because Kubernetes sets `COFFER_NODE_PORT` and its like by itself wherever there is a
-//! service called `coffer-node`. Lists are written with commas there; lists of tables have to stand in
-//! the file.
+//! service called `coffer-node`. A list is written there as `a,b` or as a TOML array; lists of tables
+//! must be in the file.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,6 +36,8 @@ use std::time::Duration;
 
 use toml::{Table, Value};
 
+pub mod units;
+
 /// A configuration file longer than this is not one.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// No list in a configuration is longer than this.
@@ -49,7 +51,7 @@ const LEVEL: &str = "__";
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read.
-    #[error("cannot read the configuration {}", path.display())]
+    #[error("cannot read configuration file {}", path.display())]
     Read {
         /// The file.
         path: PathBuf,
@@ -58,7 +60,7 @@ pub enum ConfigError {
         source: io::Error,
     },
     /// The file is not TOML, so nothing more can be said about it.
-    #[error("the configuration is not TOML: {reason}")]
+    #[error("the configuration is not valid TOML: {reason}")]
     Syntax {
         /// Line, column and what is wrong there.
         reason: String,
@@ -130,15 +132,15 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.kind {
             FaultKind::Missing { expected } => {
-                write!(f, "{}: is missing, expected {expected}", self.key)?
+                write!(f, "{}: missing, expected {expected}", self.key)?
             }
             FaultKind::Wrong { value, expected } => {
-                write!(f, "{}: is {value}, expected {expected}", self.key)?;
+                write!(f, "{}: invalid value {value}, expected {expected}", self.key)?;
             }
             FaultKind::Unknown { meant: Some(meant) } => {
-                write!(f, "{}: is not a known key, did you mean {meant}?", self.key)?;
+                write!(f, "{}: unknown key, did you mean {meant}?", self.key)?;
             }
-            FaultKind::Unknown { meant: None } => write!(f, "{}: is not a known key", self.key)?,
+            FaultKind::Unknown { meant: None } => write!(f, "{}: unknown key", self.key)?,
         }
         match &self.variable {
             Some(variable) => write!(f, " (set by {variable})"),
@@ -207,11 +209,14 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
     let failed = |source| ConfigError::Read { path: path.to_owned(), source };
     let bytes = fs::metadata(path).map_err(failed)?.len();
     if bytes > FILE_BYTES_MAX {
-        return Err(failed(io::Error::new(io::ErrorKind::FileTooLarge, "it is longer than 1 MiB")));
+        return Err(failed(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            "the file is larger than 1 MiB",
+        )));
     }
     let text = text_of(fs::read(path).map_err(failed)?);
     text.map_err(|line| {
-        let what = format!("line {line} has characters that are not UTF-8; save it as UTF-8");
+        let what = format!("line {line} is not valid UTF-8; save the file as UTF-8");
         failed(io::Error::new(io::ErrorKind::InvalidData, what))
     })
 }
@@ -239,7 +244,7 @@ fn unseen_blank(text: &str) -> Option<String> {
     text.lines().enumerate().find_map(|(index, line)| {
         let found = line.chars().find(is_unseen)?;
         let (line, number) = (index + 1, u32::from(found));
-        Some(format!("\nline {line} has a blank U+{number:04X}, which looks like a space and is none: type it anew"))
+        Some(format!("\nline {line} contains the whitespace character U+{number:04X}; replace it with a normal space"))
     })
 }
 
@@ -252,7 +257,7 @@ fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, notes
     for level in above {
         let below = table.entry(level.clone()).or_insert_with(|| Value::Table(Table::new()));
         let Value::Table(below) = below else {
-            let expected = format!("{level} to be a table; it is set otherwise in the file");
+            let expected = format!("{level} to be a table, but the file sets it to another type");
             notes.variables.insert(key.clone(), variable.to_owned());
             notes.fault(&key, FaultKind::Wrong { value: shown(&Value::String(value)), expected });
             return;
@@ -291,22 +296,22 @@ pub struct Reader<'a> {
 impl<'t> Reader<'t> {
     /// Text that has to be there and not be empty.
     pub fn required_string(&self, key: &str) -> String {
-        self.required(key, "a text", some_text).unwrap_or_default()
+        self.required(key, "a string", some_text).unwrap_or_default()
     }
 
     /// Text that may be left out.
     pub fn string_or(&self, key: &str, default: &str) -> String {
-        self.optional(key, "a text", some_text).unwrap_or_else(|| default.to_owned())
+        self.optional(key, "a string", some_text).unwrap_or_else(|| default.to_owned())
     }
 
     /// Text that may be left out, or be empty, which is the same.
     pub fn string_or_empty(&self, key: &str) -> String {
-        self.optional(key, "a text", |found| found.text().map(str::to_owned)).unwrap_or_default()
+        self.optional(key, "a string", |found| found.text().map(str::to_owned)).unwrap_or_default()
     }
 
     /// Text that may be left out, without a default.
     pub fn optional_string(&self, key: &str) -> Option<String> {
-        self.optional(key, "a text", some_text)
+        self.optional(key, "a string", some_text)
     }
 
     /// True or false.
@@ -367,13 +372,13 @@ impl<'t> Reader<'t> {
             .unwrap_or(*range.start())
     }
 
-    /// A number of bytes: a whole number, or text with a unit (B, KiB, MiB, GiB, TiB).
+    /// A number of bytes: a whole number, or text that [`units::size`] accepts.
     pub fn bytes_size(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
         self.optional(key, &size_in(&range), |found| found.bytes().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
-    /// A span of time: a whole number of milliseconds, or text with a unit (ms, s, m, h, d).
+    /// A span of time: a whole number of milliseconds, or text that [`units::duration`] accepts.
     pub fn duration_ms(
         &self,
         key: &str,
@@ -381,7 +386,7 @@ impl<'t> Reader<'t> {
         default_ms: u64,
     ) -> Duration {
         let expected = format!(
-            "a time from {} to {}, such as 1500 (milliseconds), \"30s\" or \"12h\"",
+            "a duration from {} to {}, such as 1500 (milliseconds), \"30s\" or \"12h\"",
             shown_ms(*range_ms.start()),
             shown_ms(*range_ms.end())
         );
@@ -393,7 +398,7 @@ impl<'t> Reader<'t> {
 
     /// A list of texts; empty if the key is left out.
     pub fn list_of_strings(&self, key: &str) -> Vec<String> {
-        self.list(key, "a list of texts", |text| (!text.is_empty()).then(|| text.to_owned()))
+        self.list(key, "a list of strings", |text| (!text.is_empty()).then(|| text.to_owned()))
     }
 
     /// Text in the form of a type of its own, such as an id; `expected` says in words what it is.
@@ -489,7 +494,7 @@ impl<'t> Reader<'t> {
     fn list<T>(&self, key: &str, expected: &str, take: impl Fn(&str) -> Option<T>) -> Vec<T> {
         let all = |found: Found<'t>| {
             let texts = found.texts().filter(|texts| texts.len() <= LIST_MAX)?;
-            texts.into_iter().map(&take).collect()
+            texts.iter().map(|text| take(text)).collect()
         };
         self.optional(key, expected, all).unwrap_or_default()
     }
@@ -571,42 +576,35 @@ impl<'a> Found<'a> {
     }
 
     fn bytes(self) -> Option<u64> {
-        self.number().or_else(|| with_unit(self.text()?, &SIZES))
+        self.number().or_else(|| units::size(self.text()?).ok())
     }
 
     fn milliseconds(self) -> Option<u64> {
-        self.number().or_else(|| with_unit(self.text()?, &TIMES))
+        self.number().or_else(|| units::duration(self.text()?).ok()?.as_millis().try_into().ok())
     }
 
-    fn texts(self) -> Option<Vec<&'a str>> {
+    fn texts(self) -> Option<Vec<String>> {
+        let strings = |list: &[Value]| -> Option<Vec<String>> {
+            list.iter().map(|item| item.as_str().map(str::to_owned)).collect()
+        };
         match self.value {
-            Value::Array(list) => list.iter().map(Value::as_str).collect(),
+            Value::Array(list) => strings(list),
             Value::String(text) if self.from_variable && text.is_empty() => Some(Vec::new()),
-            Value::String(text) if self.from_variable => {
-                Some(text.split(',').map(str::trim).collect())
-            }
+            // `[::1]:7443` begins with a bracket too, but is not a TOML array.
+            Value::String(text) if self.from_variable => match text.trim().parse::<Value>() {
+                Ok(Value::Array(list)) => strings(&list),
+                _ => Some(text.split(',').map(|item| item.trim().to_owned()).collect()),
+            },
             _ => None,
         }
     }
 }
 
-/// Units with what they are in the smallest one, longer names before their endings.
+/// The units in which error messages show limits.
 const SIZES: [(&str, u64); 5] =
     [("KiB", 1 << 10), ("MiB", 1 << 20), ("GiB", 1 << 30), ("TiB", 1 << 40), ("B", 1)];
 const TIMES: [(&str, u64); 5] =
     [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-
-fn with_unit(text: &str, units: &[(&str, u64)]) -> Option<u64> {
-    let (digits, scale) = units
-        .iter()
-        .find_map(|(unit, scale)| text.strip_suffix(unit).map(|digits| (digits, *scale)))?;
-    let digits = digits.trim_end();
-    // `parse` would take a sign.
-    if !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return None;
-    }
-    digits.parse::<u64>().ok()?.checked_mul(scale)
-}
 
 fn some_text(found: Found<'_>) -> Option<String> {
     found.text().filter(|text| !text.is_empty()).map(str::to_owned)

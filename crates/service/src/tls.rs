@@ -4,13 +4,16 @@
 //! what they began with. Sessions are never resumed, so every connection shows a certificate that is
 //! checked against the present authority.
 
-use std::fmt;
-use std::fs;
-use std::io;
+pub mod ca;
+pub mod identity;
+pub mod peer_certificate;
+pub mod process_id;
+
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::{fmt, fs, io};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, aws_lc_rs, verify_tls12_signature, verify_tls13_signature};
@@ -49,7 +52,7 @@ pub enum TlsError {
         source: io::Error,
     },
     /// A file is not PEM.
-    #[error("{} is not PEM", path.display())]
+    #[error("{} is not a valid PEM file", path.display())]
     NotPem {
         /// The file.
         path: PathBuf,
@@ -58,7 +61,7 @@ pub enum TlsError {
         source: rustls::pki_types::pem::Error,
     },
     /// A file that should hold a certificate or key holds none.
-    #[error("{} holds no {what}", path.display())]
+    #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
         path: PathBuf,
@@ -66,7 +69,7 @@ pub enum TlsError {
         what: &'static str,
     },
     /// A certificate cannot serve as an authority.
-    #[error("{origin} holds a certificate that cannot serve as an authority")]
+    #[error("{origin} contains a certificate that is not a valid CA certificate")]
     Authority {
         /// The file, or what else the certificate came from.
         origin: String,
@@ -75,7 +78,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// Certificate and key cannot be used together.
-    #[error("the certificate {} and the key {} cannot be used together", certificate.display(), key.display())]
+    #[error("cannot use certificate {} with key {}", certificate.display(), key.display())]
     Pair {
         /// The certificate's file.
         certificate: PathBuf,
@@ -86,7 +89,7 @@ pub enum TlsError {
         source: rustls::Error,
     },
     /// No verifier can be made of the authority.
-    #[error("clients cannot be verified with {}", path.display())]
+    #[error("cannot verify client certificates with {}", path.display())]
     Verifier {
         /// The authority's file.
         path: PathBuf,
@@ -131,7 +134,7 @@ pub fn client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
 pub fn client_config_without_certificate(
     authorities: &[CertificateDer<'static>],
 ) -> Result<ClientConfig, TlsError> {
-    let roots = roots(authorities, "the given authority")?;
+    let roots = roots(authorities, "the given CA")?;
     let builder = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&TLS13])
         .map_err(TlsError::Provider)?;
@@ -316,7 +319,7 @@ impl LiveTls {
                     if said.as_ref() != Some(&text) {
                         tracing::warn!(
                             error = text,
-                            "certificates not reloaded; the former ones stay in use"
+                            "cannot reload certificates; keeping the previous ones"
                         );
                         said = Some(text);
                     }
@@ -465,7 +468,10 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
     let failed = |source| TlsError::Read { path: path.to_owned(), source };
     if fs::metadata(path).map_err(failed)?.len() > PEM_BYTES_MAX {
-        return Err(failed(io::Error::new(io::ErrorKind::FileTooLarge, "it is longer than 1 MiB")));
+        return Err(failed(io::Error::new(
+            io::ErrorKind::FileTooLarge,
+            "the file is larger than 1 MiB",
+        )));
     }
     fs::read(path).map_err(failed)
 }

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use coffer_join::volume::init_member;
+use coffer_login::SetupError;
 use coffer_metadata_core::{Command, query};
 use coffer_model::bundle::{BundleRejection, OpProof};
 use coffer_model::descriptor::{Descriptor, SignedDescriptor};
@@ -13,17 +15,16 @@ use coffer_model::log::SystemOp;
 use coffer_model::op::Rejection;
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::ticket::Ticket;
-use coffer_proto::internal as internal_pb;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_service::channel::Channel;
-use coffer_service::identity::IdentityError;
-use coffer_service::moved::Moved;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::{ProcessId, process_of_certificate};
-use coffer_service::shutdown::Shutdown;
-use coffer_service::status::{reason_of, retry_delay};
+use coffer_proto::{internal as internal_pb, v1 as pb};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::status::{reason_of, retry_delay};
+use coffer_service::process::shutdown::Shutdown;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::identity::IdentityError;
+use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use coffer_service::tls::read_certificates;
 use coffer_simulation::copy_dir;
 use tonic::{Code, Request, Status};
@@ -33,13 +34,12 @@ use self::kit::{
     tag, with_header,
 };
 use super::*;
-use crate::clock::unix_ms;
-use crate::codec::{decode_log_id, encode_vote};
-use crate::group::GroupError;
-use crate::opaque::SetupError;
-use crate::raft::{LogId, StoredMembership, Vote};
-use crate::snapshot::{Header, stream};
-use crate::store::{Meta, View, WriteFault, all_rows};
+use crate::cluster::clock::unix_ms;
+use crate::cluster::group::GroupError;
+use crate::storage::codec::{decode_log_id, encode_vote};
+use crate::storage::snapshot::{Header, stream};
+use crate::storage::store::{Meta, View, WriteFault, all_rows};
+use crate::storage::types::{LogId, StoredMembership, Vote};
 
 mod administrators;
 mod join;
@@ -852,7 +852,7 @@ async fn only_those_in_the_descriptor_are_members() {
     let member = |id: [u8; 16]| ProcessId::new("metadata", id).unwrap();
     let vote = Vote::new(u64::MAX, group.descriptor.members[0].id.as_u64());
     let request = openraft::raft::VoteRequest::new(vote, None);
-    let message = crate::codec::encode_vote_request(&request);
+    let message = crate::storage::codec::encode_vote_request(&request);
     let ask = async |channel: Channel| {
         let request = internal_pb::VoteRequest { message: message.clone().into() };
         member_client(channel).vote(request).await.unwrap_err()
@@ -1143,8 +1143,9 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     let during = alice.create(&group.channel(leader), "during", &[2]).await;
     assert!(during > revision);
     group.assert_same_state(leader, away).await;
-    let generation =
-        |store: &Store| store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+    let generation = |store: &Store| {
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap()
+    };
     assert!(generation(&group.running_member(away).store).is_some(), "it came by snapshot");
     for name in ["before", "while away 0", "during"] {
         group.assert_has(&alice, away, name).await;
@@ -1205,7 +1206,7 @@ async fn a_member_with_nothing_catches_up() {
         group.start(2).await.unwrap();
         group.assert_same_state(leader, 2).await;
         let store = &group.running_member(2).store;
-        let found = store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+        let found = store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
         // The log may be cut again while a snapshot is taken; then there is one more.
         assert_eq!(found.is_some(), by_snapshot, "{found:?}");
         until("it votes", || group.running_member(2).context.voting.is_voter()).await;
@@ -1244,7 +1245,8 @@ async fn a_member_that_was_away_shortly_catches_up_from_the_log() {
     group.start(away).await.unwrap();
     group.assert_same_state(leader, away).await;
     let store = &group.running_member(away).store;
-    let generation = store.meta(Meta::Generation, crate::codec::decode_generation).unwrap();
+    let generation =
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap();
     assert_eq!(generation, None, "no snapshot was needed");
     group.stop_all().await;
 }
@@ -1363,7 +1365,10 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
     }
     drop(view);
     let store = &group.running_member(follower).store;
-    assert_eq!(store.meta(Meta::Generation, crate::codec::decode_generation).unwrap(), None);
+    assert_eq!(
+        store.meta(Meta::Generation, crate::storage::codec::decode_generation).unwrap(),
+        None
+    );
     alice.create(&group.channel(leader), "after", &[2]).await;
     group.assert_same_state(leader, follower).await;
     group.stop_all().await;
@@ -1372,8 +1377,8 @@ async fn a_snapshot_is_taken_from_who_leads_and_only_whole() {
 #[test]
 fn a_members_id_is_the_beginning_of_its_volumes_id() {
     let dir = tempfile::tempdir().unwrap();
-    let (id, key) = init(dir.path()).unwrap();
-    assert_eq!(init(dir.path()).unwrap(), (id, key));
+    let (id, key) = init_member(dir.path()).unwrap();
+    assert_eq!(init_member(dir.path()).unwrap(), (id, key));
     let identity = ProcessIdentity::load_or_create(dir.path(), ROLE, None).unwrap();
     assert_eq!(id.as_u64().to_le_bytes(), identity.id()[..8]);
     // Nothing of this is guessed: the names used above are spelt out once.

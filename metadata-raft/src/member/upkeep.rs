@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-use crate::listing::Listings;
-use crate::store::Store;
+use crate::rpc::directory::listing::Listings;
+use crate::storage::store::Store;
 use crate::threads::blocking;
 
 /// How often what is too old is forgotten.
@@ -48,7 +48,7 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
         pause = GARBAGE_LOOK_EVERY;
         if !matches!(collected, Ok(Ok(true))) {
             // A store that is damaged, or cannot be written, says so itself.
-            tracing::warn!(?collected, "garbage could not be collected");
+            tracing::warn!(?collected, "garbage collection failed");
             pause = GARBAGE_RETRY_AFTER;
         }
     }

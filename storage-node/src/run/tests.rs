@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
+use coffer_join::volume::init_node;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::encode;
@@ -19,20 +20,19 @@ use coffer_model::share::{Release, ShareProof};
 use coffer_model::signing::{Domain, Signature};
 use coffer_model::ticket::{Grant, Ticket};
 use coffer_model::time::LogTime;
-use coffer_proto::internal as wire;
 use coffer_proto::internal::member_service_server::{MemberService, MemberServiceServer};
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::internal::sibling_service_server::SiblingService;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
-use coffer_service::health::is_ready;
-use coffer_service::moved::Moved;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
-use coffer_service::server::calling_process;
-use coffer_service::status::{reason_of, status};
+use coffer_proto::{internal as wire, v1 as pb};
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::server::calling_process;
+use coffer_service::grpc::status::{reason_of, status};
+use coffer_service::process::health::is_ready;
 use coffer_service::tls::TlsFiles;
+use coffer_service::tls::ca::OneBoxCa;
+use coffer_service::tls::process_id::ProcessId;
 use tempfile::TempDir;
 use tokio::task::JoinHandle as Task;
 use tonic::metadata::MetadataValue;
@@ -40,8 +40,7 @@ use tonic::transport::Endpoint;
 use tonic::{Code, Request, Response, Status};
 
 use super::*;
-use crate::clock::HOLD_MS;
-use crate::clock::now_unix_ms;
+use crate::clock::{HOLD_MS, now_unix_ms};
 use crate::kit::{self, Key, START, administrator, chunk, ids};
 
 /// Long enough for anything that is not stuck.
@@ -454,7 +453,7 @@ impl Cluster {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let volume = |at: usize| dir.path().join(format!("node-{at}"));
-        let made: Vec<_> = (0..=SPARE).map(|at| init(&volume(at)).unwrap()).collect();
+        let made: Vec<_> = (0..=SPARE).map(|at| init_node(&volume(at)).unwrap()).collect();
         let descriptor = kit::descriptor(
             vec![kit::member(MEMBER, &member(), &address)],
             made.iter().map(|(id, key)| kit::storage_node(*id, *key)).collect(),
@@ -945,7 +944,7 @@ async fn a_node_that_starts_again_is_the_same_and_has_what_it_had() {
     let node = cluster.start(0).await;
     cluster.put(&node, 0, &chunks).await;
     node.stop().await;
-    let (id, key) = init(&cluster.volume(0)).unwrap();
+    let (id, key) = init_node(&cluster.volume(0)).unwrap();
     assert_eq!((id, Some(key)), (cluster.nodes[0], cluster.descriptor.node_key(id)));
     let node = cluster.start(0).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));

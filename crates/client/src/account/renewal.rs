@@ -15,9 +15,9 @@ use coffer_model::op::{Change, Op, renewal_bytes};
 use coffer_model::signing::{Domain, Signer};
 
 use super::{Account, Engine, Registered, Whose, parse_password};
-use crate::change::{PlannedOp, Signing, Submitted, submit};
-use crate::error::ClientError;
-use crate::state::SessionState;
+use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::session::state::SessionState;
+use crate::types::error::ClientError;
 
 /// New keys of a user, with the home under a new root key.
 pub(crate) struct NewKeys {
@@ -92,7 +92,7 @@ impl Engine {
         let new = parse_password(new)?;
         let Account { user, opened, clock, .. } = self.account(name, old).await?;
         if opened.keyring.former.len() >= FORMER_MAX {
-            let what = format!("{name} has had new keys {FORMER_MAX} times, which is the most");
+            let what = format!("{name} has reached the limit of {FORMER_MAX} key rotations");
             return Err(ClientError::Invalid { what });
         }
         let (login_record, export_key, _) = self.new_login(name, new).await?;

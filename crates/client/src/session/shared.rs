@@ -7,7 +7,6 @@ use coffer_crypto::hpke::{VaultKeyContext, open_vault_key};
 use coffer_crypto::session::{BearerToken, KeptSession};
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{InodeId, NameTag};
-use coffer_model::name::UserName;
 use coffer_model::object::SealedSessionLeaf;
 use coffer_model::op::{Change, Op};
 use coffer_model::session::SignedCertificate;
@@ -15,26 +14,23 @@ use coffer_service::cache::BoundedCache;
 use tokio::sync::Semaphore;
 
 use super::Session;
-use crate::change::{Changes, PlannedOp};
-use crate::chunks::Chunks;
-use crate::clock::LogClock;
-use crate::conflict::{ConflictQueues, ConflictRetry};
-use crate::connection::{Connection, LiveDescriptor};
-use crate::error::ClientError;
-use crate::journal::Journal;
-use crate::listing::Remembered;
-use crate::node::{Directory, Found};
-use crate::people::People;
-use crate::seen::Seen;
-use crate::shares::Shares;
-use crate::sources::Sources;
-use crate::state::SessionState;
-use crate::state_dir::StateDir;
+use crate::chunk::peers::Sources;
+use crate::chunk::transfer::Chunks;
+use crate::local::journal::Journal;
+use crate::local::state_dir::StateDir;
+use crate::local::watermarks::Seen;
+use crate::metadata::Metadata;
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::connection::{Connection, LiveDescriptor};
+use crate::metadata::inode::{Directory, Found};
+use crate::metadata::known_keys::People;
+use crate::metadata::verify::{Checkpoints, Vault, Verifier};
+use crate::session::listings::Remembered;
+use crate::session::state::SessionState;
 use crate::transport::{Credentials, Transport};
-use crate::verify::Checkpoints;
-use crate::verify::Questions;
-use crate::verify::Vault;
-use crate::verify::Verifier;
+use crate::types::clock::LogClock;
+use crate::types::error::ClientError;
+use crate::util::conflict::{ConflictQueues, ConflictRetry};
 
 /// The folder, below the user's own, of chunks for other machines.
 pub(super) const PEER_FOLDER: &str = "peer";
@@ -43,20 +39,13 @@ const DIRECTORIES_REMEMBERED: usize = 16 * 1024;
 
 /// What all clones of a session are.
 pub(super) struct Shared {
-    pub(super) connection: Arc<Connection>,
-    pub(super) name: UserName,
-    /// The root of the user's own home.
-    home: Arc<Directory>,
     pub(super) certificate: SignedCertificate,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
     chunks: Chunks,
-    questions: Questions,
     listings: Remembered,
-    changes: Changes,
     conflicts: ConflictQueues,
     cores: Arc<Semaphore>,
     journal: Journal,
-    shares: Shares,
     rotating: tokio::sync::Mutex<()>,
     sources: Arc<Sources>,
 }
@@ -119,21 +108,16 @@ impl Session {
         let shared = Shared {
             sources: Arc::new(Sources::new(&connection, peer_dir)),
             chunks: Chunks::start(&connection),
-            questions: Questions::start(&connection),
             listings: Remembered::default(),
-            changes: Changes::start(Arc::clone(&connection)),
             conflicts: ConflictQueues::default(),
-            connection,
-            name,
-            home: Arc::new(Directory::of_home(home, (generation, secret), former_homes, &vault)),
             certificate,
             directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
             cores: Arc::new(Semaphore::new(cores)),
             rotating: tokio::sync::Mutex::default(),
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
-            shares: Shares::default(),
         };
-        Ok(Self { shared: Arc::new(shared), at: None, skipped: None })
+        let home = Directory::of_home(home, (generation, secret), former_homes, &vault);
+        Ok(Self { shared: Arc::new(shared), metadata: Metadata::start(connection, name, home) })
     }
 
     /// Leaves the session with the cluster, sealed under a token, so that who shows the token at any
@@ -147,7 +131,7 @@ impl Session {
         let leaf = SealedSessionLeaf { payload: payload_hash(&sealed) };
         let sealed_session = Change { key: token.session(), expected: None, leaf };
         let op = PlannedOp::new(Op::SealSession { sealed: sealed_session }, vec![sealed]);
-        let outcome = self.changes()?.apply(op).await?;
+        let outcome = self.metadata.changes()?.apply(op).await?;
         outcome.map(|_| ()).map_err(|rejection| ClientError::rejected(rejection, "the session"))
     }
 
@@ -156,24 +140,11 @@ impl Session {
     }
 
     pub(crate) fn connection(&self) -> &Arc<Connection> {
-        &self.shared.connection
-    }
-
-    /// The root of the user's own home.
-    pub(crate) fn own_home(&self) -> &Arc<Directory> {
-        &self.shared.home
+        self.metadata.connection()
     }
 
     pub(crate) fn sources(&self) -> &Arc<Sources> {
         &self.shared.sources
-    }
-
-    pub(crate) fn shares(&self) -> &Shares {
-        &self.shared.shares
-    }
-
-    pub(crate) fn people(&self) -> &People {
-        &self.connection().people
     }
 
     /// Held while a directory's key is rotated, so that concurrent writes do it once.
@@ -185,30 +156,13 @@ impl Session {
         &self.shared.listings
     }
 
-    pub(crate) fn questions(&self) -> &Questions {
-        &self.shared.questions
-    }
-
     pub(crate) fn chunks(&self) -> &Chunks {
         &self.shared.chunks
     }
 
-    /// The way of changes. There is none into the past.
-    pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
-        match self.at {
-            None => Ok(&self.shared.changes),
-            Some(_) => Err(ClientError::Invalid { what: "the past cannot be changed".to_owned() }),
-        }
-    }
-
-    /// The revision that is read; 0: the present.
-    pub(crate) fn at(&self) -> u64 {
-        self.at.unwrap_or_default()
-    }
-
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
-        Self { at: Some(at), ..self.clone() }
+        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.at_revision(at) }
     }
 
     /// The attempts of one operation on what a path names.
@@ -237,7 +191,7 @@ impl Session {
 
     /// Remembers the keys of a live directory, and forgets those of one that is gone.
     pub(crate) fn remember(&self, found: &Found) {
-        if self.at.is_some() {
+        if self.metadata.is_past() {
             return;
         }
         let key = (found.key.directory, found.key.tag);
@@ -249,5 +203,9 @@ impl Session {
 
     pub(crate) fn remembered(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
         self.shared.directories.get(&(directory, tag))
+    }
+
+    pub(crate) fn signed_certificate(&self) -> &SignedCertificate {
+        &self.shared.certificate
     }
 }

@@ -15,9 +15,9 @@ use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
 use coffer_model::signing::Signature;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
-use coffer_service::peer_certificate::peer_certificate_into;
-use coffer_service::server::{GrpcServer, ServerLimits};
-use coffer_service::status::status;
+use coffer_service::grpc::server::{GrpcServer, ServerLimits};
+use coffer_service::grpc::status::status;
+use coffer_service::tls::peer_certificate::peer_certificate_into;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 use futures_util::StreamExt;
 use tokio::net::TcpListener;
@@ -25,9 +25,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
-use crate::rate_limit::RateLimit;
 use crate::testing::{FakeCluster, ready, unused};
 use crate::transport::{Answer, Credentials, PeerEvents, PeersTransport};
+use crate::util::rate_limit::RateLimit;
 
 /// What a cluster says of people's machines.
 #[derive(Default)]

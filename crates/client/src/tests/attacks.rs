@@ -14,18 +14,17 @@ use coffer_model::receipt::Receipt;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use tonic::Code;
 
 use super::{MIB, World, noise, path, put, read};
-use crate::contact::StateDir;
-use crate::error::ClientError;
-use crate::options::PutOptions;
-use crate::resolve::attrs_and_head;
+use crate::local::state_dir::StateDir;
+use crate::metadata::inode::attrs_and_head;
+use crate::metadata::verify::{Proven, object_query};
 use crate::session::Session;
-use crate::state::SessionFile;
-use crate::verify::Proven;
-use crate::verify::object_query;
+use crate::session::state::SessionFile;
+use crate::types::error::ClientError;
+use crate::types::options::PutOptions;
 
 fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Tampered { .. }))
@@ -122,7 +121,7 @@ async fn another_files_proof_is_refused() {
 
 /// Whether a proof passes as that of `object`.
 fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bool {
-    let (verifier, vault) = (&session.connection().verifier, &session.own_home().vault);
+    let (verifier, vault) = (&session.connection().verifier, &session.metadata.own_home().vault);
     match object {
         Object::Entry(key) => verifier.entry(proven, leaf, *key, vault).is_ok(),
         Object::Attrs(inode) => verifier.attrs(proven, leaf, *inode, vault).is_ok(),
@@ -139,7 +138,7 @@ type Shown = (Arc<Proven>, pb::ProvenLeaf);
 
 /// All objects of a home with two files, with their proofs.
 async fn shown(session: &Session) -> Vec<(Object, Shown)> {
-    let home = session.own_home().inode;
+    let home = session.metadata.own_home().inode;
     let mut objects =
         vec![Object::Vault(home), Object::Session(session.connection().credentials.certificate())];
     for name in ["one", "two"] {
@@ -409,13 +408,16 @@ async fn chunks_that_were_touched_release_no_byte() {
     world.put("/ada/one", &noise(3 * MIB, 1)).await;
     world.put("/ada/two", &noise(3 * MIB, 2)).await;
     let lies: [fn(&mut pb::GetChunksResponse); 4] = [
+        // Chunks are batched in any order, so each one in an answer is altered.
         |answer| {
-            let mut data = answer.fetched[0].data.to_vec();
-            data[MIB / 2] ^= 1;
-            answer.fetched[0].data = data.into();
+            for chunk in &mut answer.fetched {
+                let mut data = chunk.data.to_vec();
+                data[MIB / 2] ^= 1;
+                chunk.data = data.into();
+            }
         },
-        |answer| answer.fetched[0].data.truncate(1000),
-        |answer| answer.fetched[0].data = Bytes::from_static(b"something else"),
+        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data.truncate(1000)),
+        |answer| answer.fetched.iter_mut().for_each(|chunk| chunk.data = "something else".into()),
         |answer| answer.fetched.clear(),
     ];
     for (number, lie) in lies.into_iter().enumerate() {

@@ -2,9 +2,9 @@
 
 use super::syncs::APPLY;
 use super::*;
-use crate::content::SLOTS_AHEAD;
-use crate::options::PutTreeOptions;
-use crate::xattrs;
+use crate::file::reader::SLOTS_AHEAD;
+use crate::local::xattrs;
+use crate::types::options::PutTreeOptions;
 
 /// Goal: a tree from macOS, where accents are characters of their own, goes in and is kept in step in both directions, without a
 /// second file of the same name. Two files of one name are not taken for one.

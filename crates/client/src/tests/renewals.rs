@@ -4,7 +4,7 @@ use coffer_model::object::Role;
 
 use super::sharing::{People, names, write};
 use super::*;
-use crate::groups::GroupChange;
+use crate::namespace::acl::groups::GroupChange;
 
 /// Goal: whoever gets new keys keeps everything, others follow without being asked, and the old keys open nothing that comes
 /// later. Method: Bob has files, shares with Ada, is in a folder and a group of hers, and wrote in both before.
@@ -51,7 +51,7 @@ async fn new_keys_keep_what_was_shared() {
         write(ada, "/ada/d/both", b"by ada").await.unwrap();
         assert!(read(&new, "/ada/d/both").await.unwrap() == b"by ada");
         assert_eq!(new.renew_shares().await.unwrap(), 0);
-        let epoch = new.own_home().generation;
+        let epoch = new.metadata.own_home().generation;
         assert_eq!(epoch, turn, "the home has a new root key");
         let vault = ada.directory(&path("/ada/d")).await.unwrap().vault.clone();
         assert!(vault.shared().unwrap().leaf.epoch >= turn, "and so has what is shared with him");

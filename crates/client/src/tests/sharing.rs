@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use coffer_model::object::{Kind, Role};
 
 use super::*;
-use crate::sharing::AccessChange;
+use crate::namespace::acl::sharing::AccessChange;
 
 /// Ada, whose home it is, and others in the same cluster.
 pub(super) struct People {
@@ -99,7 +99,7 @@ async fn two_people_work_on_one_folder() {
     ada.rename(&path("/ada/work/plans"), &path("/ada/ideas")).await.unwrap();
     assert!(read(&bob, "/ada/work/plans/a").await.unwrap() == long[1..]);
     people.give(ada, "/ada/ideas", "bob", Role::Writer).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/ideas/a").await.unwrap() == long[1..]);
 }
 
@@ -143,9 +143,9 @@ async fn who_was_removed_opens_nothing_new() {
     people.give(ada, "/ada/d", "bob", Role::Writer).await;
     people.give(ada, "/ada/d", "carol", Role::Writer).await;
     let f = path("/ada/d/sub/f");
-    let known = bob.locate(&f, crate::resolve::attrs_and_head()).await.unwrap();
+    let known = bob.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     people.take(ada, "/ada/d", "bob").await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
     assert!(is_denied(&write(&bob, "/ada/d/sub/f", b"mine").await));
 
@@ -153,23 +153,25 @@ async fn who_was_removed_opens_nothing_new() {
     write(&carol, "/ada/d/sub/f", b"new").await.unwrap();
     write(&carol, "/ada/d/sub/g", b"new too").await.unwrap();
     assert!(read(ada, "/ada/d/sub/f").await.unwrap() == b"new");
-    let now = carol.locate(&f, crate::resolve::attrs_and_head()).await.unwrap();
+    let now = carol.locate(&f, crate::metadata::inode::attrs_and_head()).await.unwrap();
     let (keys, head) = (known.found.unwrap(), now.found.unwrap().head.unwrap());
     let cluster = people.world.cluster.cluster;
     let file = keys.file_keys().unwrap();
-    assert!(crate::node::open_version_info(&cluster, keys.inode(), file, &head).is_err());
+    assert!(
+        crate::metadata::inode::open_version_info(&cluster, keys.inode(), file, &head).is_err()
+    );
     let old = keys.head.as_ref().unwrap();
-    assert!(crate::node::open_version_info(&cluster, keys.inode(), file, old).is_ok());
-    let g = carol.locate(&path("/ada/d/sub/g"), crate::resolve::nothing()).await.unwrap();
+    assert!(crate::metadata::inode::open_version_info(&cluster, keys.inode(), file, old).is_ok());
+    let g = carol.locate(&path("/ada/d/sub/g"), crate::metadata::inode::nothing()).await.unwrap();
     let (g, parent) = (g.found.unwrap(), &known.parent);
-    let opened = crate::node::child_secret(&cluster, parent, &g.entry);
+    let opened = crate::metadata::inode::child_secret(&cluster, parent, &g.entry);
     assert!(opened.is_err(), "the key of a new file");
 
     // Everything from before is still there for the others, in all its versions.
     assert_eq!(carol.versions(&f).await.unwrap().len(), 2);
     assert!(carol.read_range(&f, Some(1), 0, 9).await.unwrap() == b"old");
     people.give(ada, "/ada/d", "bob", Role::Reader).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/d/sub/f").await.unwrap() == b"new");
 }
 
@@ -270,7 +272,7 @@ async fn a_move_between_shares_changes_who_reads() {
     write(ada, "/ada/d/f", b"by ada").await.unwrap();
     assert_eq!(ada.versions(&path("/ada/d/f")).await.unwrap().len(), 4);
     people.give(ada, "/ada/d", "carol", Role::Reader).await;
-    carol.forget_shares();
+    carol.metadata.forget_shares();
     assert!(read(&carol, "/ada/d/f").await.unwrap() == b"by ada");
 }
 
@@ -341,7 +343,7 @@ async fn a_shared_directory_lies_in_another() {
     write(&outer, "/ada/w/in/f", b"3").await.unwrap();
     people.give(ada, "/ada/w", "lou", Role::Writer).await;
     people.take(ada, "/ada/w", "olga").await;
-    outer.forget_shares();
+    outer.metadata.forget_shares();
     assert!(is_denied(&read(&outer, "/ada/w/in/f").await));
     assert!(read(&late, "/ada/w/in/f").await.unwrap() == b"3");
     write(&inner, "/ada/w/in/f", b"4").await.unwrap();
@@ -467,7 +469,7 @@ async fn a_lost_share_takes_no_other_change_along() {
     let mut pending = Vec::new();
     for (directory, name) in [(&own, "a"), (&own, "b"), (&shared, "c"), (&own, "d")] {
         let (_, op) = bob.new_directory(directory, &name.parse().unwrap(), None, 0o755, 0);
-        pending.push(bob.changes().unwrap().hand_in(op).await.unwrap());
+        pending.push(bob.metadata.changes().unwrap().hand_in(op).await.unwrap());
     }
     let mut applied = Vec::new();
     for pending in pending {
@@ -492,7 +494,7 @@ async fn a_restricted_directory_hides_no_share_in_it() {
     people.give(ada, "/ada/h", "bob", Role::Writer).await;
     ada.change_access(&path("/ada/h/i"), &AccessChange::Restrict(true)).await.unwrap();
     people.give(ada, "/ada/h/i/f", "bob", Role::Writer).await;
-    bob.forget_shares();
+    bob.metadata.forget_shares();
     assert!(read(&bob, "/ada/h/i/f").await.unwrap() == b"/ada/h/i/f");
     write(&bob, "/ada/h/i/f", b"by bob").await.unwrap();
     assert!(read(ada, "/ada/h/i/f").await.unwrap() == b"by bob");

@@ -7,28 +7,27 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coffer_model::id::ChunkId;
 use coffer_model::session::PROOF_HEADER;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_proto::{InPieces, MESSAGE_BYTES_MAX};
-use coffer_service::channel::Channel;
-use coffer_service::pieces::attach;
+use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::pieces::attach;
 use coffer_service::tls::{client_config_for_anybody, client_config_without_certificate};
 use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-use crate::error::ClientError;
 use crate::transport::repeat::{CALL_TIMEOUT, CHUNK_TIMEOUT, Repeats};
 use crate::transport::servers::{
     Connections, Servers, is_of_another_time, server_time, wrong_clock,
 };
 use crate::transport::unreached::{self, DISTRUSTED_MIN, TELL_AFTER};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
+use crate::types::error::ClientError;
 
 /// The most gateway addresses of one transport.
 const SERVERS_MAX: usize = 64;
@@ -56,7 +55,7 @@ impl GatewayTransport {
         let tls = client_config_without_certificate(&authorities)
             .map_err(|error| refused(error.to_string()))?;
         if server.split(',').count() > SERVERS_MAX {
-            return Err(refused(format!("these are more than {SERVERS_MAX} servers")));
+            return Err(refused(format!("too many servers; the limit is {SERVERS_MAX}")));
         }
         let servers = Servers::new(server, server_name, Arc::new(tls));
         let servers = servers.map_err(|error| refused(error.to_string()))?;

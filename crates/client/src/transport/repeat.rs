@@ -4,12 +4,12 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use coffer_service::call::contained;
-use coffer_service::retry::{Backoff, Jitter, Verdict};
-use coffer_service::status::reason_of;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
+use coffer_service::grpc::status::reason_of;
 use tonic::Status;
 
-use crate::error::is_snapshot_gone;
+use crate::types::error::is_snapshot_gone;
 
 /// How long one attempt of a small call may take. A server that died without a word costs this much.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -87,7 +87,7 @@ impl Repeats {
             let answer = match tokio::time::timeout(timeout, contained(send())).await {
                 Ok(Ok(answer)) => return Ok(answer),
                 Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("no answer in time"),
+                Err(_) => Status::deadline_exceeded("request timed out"),
             };
             if asks_another(&answer) && started.elapsed() < RETRY_FOR {
                 continue;

@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
-use coffer_service::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
-use coffer_service::status::{is_retryable, reason_of, status};
+use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
+use coffer_service::grpc::status::{is_retryable, reason_of, status};
 use rustls::ClientConfig;
 use tonic::{Code, Status};
 
@@ -140,7 +140,8 @@ pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) ->
     let (minutes, direction) =
         (off.div_ceil(MINUTE_MS), if server > cluster { "ahead of" } else { "behind" });
     let text = format!(
-        "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's, and this machine's is right: its administrator has to set it"
+        "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's; this machine's \
+         clock is correct, so ask the administrator to fix the gateway's"
     );
     Some(status(Code::Unavailable, "GATEWAY_CLOCK", &text, &[]))
 }

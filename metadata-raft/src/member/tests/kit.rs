@@ -6,6 +6,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use coffer_join::volume::init_member;
+use coffer_login::new_opaque_setup;
 use coffer_metadata_core::layout;
 use coffer_model::SUITE;
 use coffer_model::bundle::{Author, Header, Outcomes, Payloads, Submission};
@@ -27,19 +29,18 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 use coffer_model::session::{Certificate, PROOF_HEADER, Scope, SessionProof};
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer, signed_bytes};
 use coffer_model::time::LogTime;
-use coffer_proto::internal as internal_pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_service::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_proto::{internal as internal_pb, v1 as pb};
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
-use coffer_service::moved::Moved;
-use coffer_service::one_box::OneBoxCa;
-use coffer_service::process_id::ProcessId;
-use coffer_service::status::is_retryable;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::status::is_retryable;
+use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::client_config;
+use coffer_service::tls::process_id::ProcessId;
 use ed25519_dalek::{Signer as _, SigningKey};
 use opaque_ke::rand::rngs::OsRng;
 use opaque_ke::{
@@ -52,12 +53,11 @@ use tokio::net::TcpListener;
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Status};
 
-use crate::clock::unix_ms;
+use crate::cluster::clock::unix_ms;
+use crate::cluster::group::ROLE;
 use crate::config::{Config, LogLimits, Timing};
-use crate::group::ROLE;
-use crate::member::{ListenSocket, MemberError, Running, init};
-use crate::opaque::new_opaque_setup;
-use crate::truncation::LogPolicy;
+use crate::member::{ListenSocket, MemberError, Running};
+use crate::storage::truncation::LogPolicy;
 
 /// Long enough for anything that is not stuck.
 pub(crate) const LONG: Duration = Duration::from_secs(120);
@@ -124,7 +124,7 @@ impl TestGroup {
         let admin = Key::of("admin");
         let (mut listeners, mut listed) = (Vec::new(), Vec::new());
         for number in 0..members {
-            let (id, key) = init(&dir.path().join(format!("data-{number}"))).unwrap();
+            let (id, key) = init_member(&dir.path().join(format!("data-{number}"))).unwrap();
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap().to_string();
             listed.push(Member { id, key, address });
@@ -192,7 +192,7 @@ impl TestGroup {
     /// The files of one more member; no descriptor names it yet.
     pub(crate) async fn new_member(&mut self) -> Member {
         let number = self.configs.len();
-        let (id, key) = init(&self.dir.path().join(format!("data-{number}"))).unwrap();
+        let (id, key) = init_member(&self.dir.path().join(format!("data-{number}"))).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut config = config_of(self.dir.path(), &self.authority, number, address);
@@ -734,7 +734,8 @@ fn config_of(
     let path = |name: &str| dir.join(name);
     let data_dir = path(&format!("data-{number}"));
     let identity =
-        coffer_service::identity::ProcessIdentity::load_or_create(&data_dir, ROLE, None).unwrap();
+        coffer_service::tls::identity::ProcessIdentity::load_or_create(&data_dir, ROLE, None)
+            .unwrap();
     let tls = authority.issue_into(&path(&format!("tls-{number}")), &[], identity.process_id());
     Config {
         listen,

@@ -12,7 +12,7 @@ use super::history::History;
 use super::model::{GROUPS, Id, List, Name, Path, Place, State, USERS, join, show};
 use super::predict::Expect;
 use super::runner::{Failure, judge};
-use crate::local_trash::TRASH;
+use crate::local::trash::TRASH;
 use crate::{ClientError, Moment, Session};
 
 pub(super) struct Checks<'a> {
@@ -87,7 +87,7 @@ impl<'a> Checks<'a> {
             while let Some((path, id)) = open.pop() {
                 let must = self.history.must_find(self.user, root, id, then);
                 // The state just before a grant is the state that the grant opens.
-                let next = self.now.time.min(self.time_of(session.at() + 1));
+                let next = self.now.time.min(self.time_of(session.metadata.at() + 1));
                 let may =
                     [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
                 // A file that is shared by itself shows nothing but its versions.

@@ -23,7 +23,7 @@ use super::gateway::Hook;
 use super::operations::operation;
 use super::run::Run;
 use super::wire::Message;
-use crate::sharing::AccessChange;
+use crate::namespace::acl::sharing::AccessChange;
 use crate::tests::path;
 
 /// A vault's current record, to be edited and signed as its successor.
@@ -256,6 +256,7 @@ async fn records_that_their_author_may_not_sign_are_rejected() {
         ("first share with another entry", with_eve.clone(), ("bob", FirstShare(other), &[work]), access),
         ("first share by a writer", with_eve.clone(), ("dan", FirstShare(sub), &[work]), access),
         ("group below its own folder", team.below(closed), ("fay", FirstShare(team), &[closed]), to_group),
+        ("group restricted by a folder's admin", team.with(|it| it.leaf.restricted = true), ("fay", FirstShare(team), &[closed]), to_group),
         ("change by a writer", with_eve.clone(), ("dan", Share, &[sub, work]), access),
         ("change without a predecessor", with_eve.clone(), ("bob", Share, &[work]), access),
         ("change that skips an epoch", sub.with(|it| it.leaf.epoch += 2), ("fay", Share, &[sub]), access),
@@ -267,6 +268,7 @@ async fn records_that_their_author_may_not_sign_are_rejected() {
         ("rotation that restricts", rotated.with(|it| it.leaf.restricted = true), ("dan", Rekey, &[work]), stat),
         ("rotation that changes the path", rotated.at("/ada/new"), ("dan", Rekey, &[work]), shared),
         ("rotation that changes the parent", rotated.below(other), ("dan", Rekey, &[work]), ("create", GUEST)),
+        ("rotation that gives a group a parent", team.with(|it| it.leaf.epoch += 1).below(closed), ("fay", Rekey, &[team]), to_group),
         ("path in another home", eves.at("/ada/new"), ("eve", Share, &[eves]), shared),
         ("path of a whole home", eves.at("/eve"), ("eve", Share, &[eves]), shared),
         ("member revokes another", team.revoking("ada"), ("fay", Revoke, &[team]), members),

@@ -6,7 +6,7 @@ use coffer_model::bundle::{Outcomes, Submission};
 use coffer_model::encoding::decode;
 use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
-use coffer_service::status::status;
+use coffer_service::grpc::status::status;
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -169,6 +169,10 @@ impl Transport for Gateway {
         put_chunks(by: &'a Credentials, ids: &'a [ChunkId], request: pb::PutChunksRequest) -> PutChunksResponse;
         get_chunks(by: &'a Credentials, request: pb::GetChunksRequest) -> GetChunksResponse;
         renew_receipts(by: &'a Credentials, request: pb::RenewReceiptsRequest) -> RenewReceiptsResponse;
+    }
+
+    fn local_ms(&self) -> u64 {
+        self.cluster.local_ms()
     }
 
     fn peers(&self) -> Option<&dyn PeersTransport> {

@@ -23,8 +23,8 @@ use coffer_model::signing::Signer;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
-use coffer_service::channel::Channel;
-use coffer_service::status::is_retryable;
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::is_retryable;
 use coffer_simulation::{Host, Line, Net};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -34,7 +34,7 @@ use tonic::{Code, Status};
 use super::group::HOSTS;
 use super::play::Length;
 use super::{pause, present};
-use crate::clock::unix_ms;
+use crate::cluster::clock::unix_ms;
 use crate::member::tests::kit::{Key, inode, tag, with_header};
 
 /// Clients that work at once; one more prepares, and looks at the end.

@@ -18,8 +18,8 @@ use std::time::Duration;
 use coffer_history::Numbers;
 use coffer_model::descriptor::{Descriptor, Member as Listed};
 use coffer_model::id::{ClusterId, MemberId};
-use coffer_service::identity::ProcessIdentity;
-use coffer_service::process_id::ProcessId;
+use coffer_service::tls::identity::ProcessIdentity;
+use coffer_service::tls::process_id::ProcessId;
 use coffer_simulation::{Host, Net, copy_dir, work_dir};
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
@@ -31,8 +31,8 @@ use super::{Flaw, flawed, pause};
 use crate::config::{Config, Timing};
 use crate::member::tests::kit::TestGroup;
 use crate::member::{Opened, Running};
-use crate::store::{Store, WriteFault};
-use crate::truncation::LogPolicy;
+use crate::storage::store::{Store, WriteFault};
+use crate::storage::truncation::LogPolicy;
 
 /// How many members there are when a run begins.
 pub(super) const MEMBERS: usize = 3;

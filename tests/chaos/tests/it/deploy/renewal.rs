@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use coffer_chaos::{Cluster, wait_for};
-use coffer_service::one_box::renewal::Present;
-use coffer_service::one_box::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
+use coffer_service::tls::ca::renewal::Present;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, OneBoxCa};
 
 use crate::deploy::machines::{Machines, NAMES, copy_over};
 
@@ -63,7 +63,7 @@ fn ended_certificates_are_renewed_while_the_servers_run() {
         String::from_utf8(renewed.stderr).unwrap()
     };
     let told = renew();
-    assert!(told.contains("not renewed: machine three"), "{told}");
+    assert!(told.contains("not renewed: no certificate found for machine three"), "{told}");
     for role in ROLES {
         let to = certificate(&kept.join("three"), role);
         fs::create_dir_all(to.parent().unwrap()).unwrap();

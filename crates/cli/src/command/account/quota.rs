@@ -1,0 +1,51 @@
+//! `coffer quota`, and what a command says that the quota has stopped.
+
+use anyhow::Result;
+use coffer_client::HomeUsage;
+use serde_json::json;
+
+use crate::context::Console;
+use crate::ui::output::{bytes_text, time_text};
+use crate::ui::path::user;
+
+pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
+    let group = group.map(user).transpose()?;
+    console
+        .in_session(async |session| {
+            let name = group.as_ref().unwrap_or(session.name());
+            let usage = session.usage_of(name).await?;
+            let retention_ms = session.status().await?.retention_ms;
+            let value = json!({
+                "user": name.as_str(), "home": usage.home.to_string(),
+                "used_bytes": usage.used_bytes, "quota_bytes": usage.quota_bytes,
+                "used_inodes": usage.used_inodes, "used_rows": usage.used_rows,
+                "retention_ms": retention_ms,
+            });
+            console.show(&value, &quota_table(name.as_str(), &usage, retention_ms));
+            Ok(())
+        })
+        .await
+}
+
+/// How much is used and allowed, one line for each kind.
+fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+    let row = |what: &str, used: &str, allowed: &str| format!("{what:<8} {used:<32} {allowed}");
+    let allowed = usage.quota_bytes.map_or_else(
+        || "no limit".to_owned(),
+        |quota| match usage.used_bytes.saturating_mul(100).checked_div(quota) {
+            Some(percent) => format!("{}, {percent}% used", bytes_text(quota)),
+            None => bytes_text(quota),
+        },
+    );
+    [
+        row(name, "used", "quota"),
+        row("bytes", &bytes_text(usage.used_bytes), &allowed),
+        row("entries", &usage.used_inodes.to_string(), "no limit"),
+        row("rows", &usage.used_rows.to_string(), "no limit"),
+        format!(
+            "deleted files count until they are purged, {} after deletion",
+            time_text(retention_ms)
+        ),
+    ]
+    .join("\n")
+}

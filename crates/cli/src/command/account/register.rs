@@ -1,0 +1,46 @@
+//! `coffer register`
+
+use anyhow::Result;
+use coffer_client::{AccountOptions, ClientError};
+
+use crate::command::account::options::{show_code, user_name};
+use crate::command::peers::discover::ClusterArgs;
+use crate::context::Console;
+use crate::ui::args::PasswordArgs;
+use crate::ui::password;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Register {
+    /// The user name: 2 to 32 characters from a-z, 0-9, `.`, `_` and `-`
+    name: String,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+    #[command(flatten)]
+    password: PasswordArgs,
+    /// An invite from `coffer user invite`, if the cluster requires one
+    #[arg(long, value_name = "INVITE", env = "COFFER_INVITE", hide_env_values = true)]
+    invite: Option<String>,
+}
+
+impl Register {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
+        let name = user_name(&self.name)?;
+        console.file()?.prepare()?;
+        let invite = self.invite.as_deref().map(invite_of).transpose()?;
+        let options = AccountOptions { invite, ..AccountOptions::standard() };
+        let engine = self.cluster.engine(console, &name).await?;
+        let password = password::read(&self.password, true)?;
+        let registered = engine.register(&name, &password, &options).await?;
+        password::remark_if_short(&password);
+        show_code(console, &name, "created", &registered);
+        let state = engine.login(&name, &password).await?;
+        console.file()?.save(&state)?;
+        Ok(())
+    }
+}
+
+pub(crate) fn invite_of(text: &str) -> Result<Vec<u8>, ClientError> {
+    hex::decode(text).map_err(|_| ClientError::Invalid {
+        what: "invalid invite: expected an even number of hexadecimal digits; check that you copied all of it".to_owned(),
+    })
+}

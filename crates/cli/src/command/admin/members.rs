@@ -1,0 +1,151 @@
+//! `coffer member`: metadata members come and go.
+
+use anyhow::{Context, Result, ensure};
+use clap::{Args, Subcommand};
+use coffer_model::descriptor::Member;
+use coffer_model::id::MemberId;
+use coffer_service::config::host_port;
+
+use crate::command::admin::{AdminArgs, Operator, public_key_of};
+use crate::context::Console;
+use crate::provision::bootstrap::Role;
+use crate::ui::args::Global;
+
+/// `coffer member`
+#[derive(Debug, Subcommand)]
+pub(crate) enum MemberCommand {
+    /// List metadata members and their state
+    #[command(visible_alias = "ls")]
+    List,
+    /// Add a metadata member
+    Add {
+        #[command(flatten)]
+        admin: AdminArgs,
+        #[command(flatten)]
+        new: NewMember,
+    },
+    /// Replace a metadata member whose volume is lost
+    Replace {
+        /// The lost member's ID or ID prefix; with --dir, also its machine or `coffer dev` name
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+        #[command(flatten)]
+        new: NewMember,
+    },
+    /// Update the address of a metadata member
+    ///
+    /// The listen address is set in the member's own configuration. If so many members have moved that no leader
+    /// can be elected, first set `moved` in the configuration of every server.
+    Set {
+        /// The member's ID or ID prefix; with --dir, also its machine name
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+        /// The address at which other servers reach it, as host:port
+        #[arg(long, value_parser = address)]
+        address: String,
+    },
+    /// Remove a metadata member
+    Remove {
+        /// The member's ID or ID prefix; with --dir, also its machine or `coffer dev` name
+        member: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+}
+
+/// A member whose volume is prepared; in a `coffer dev` cluster it is made.
+#[derive(Debug, Args)]
+pub(crate) struct NewMember {
+    /// A machine prepared with `coffer cluster add-machine --member`; requires --dir
+    machine: Option<String>,
+    /// The new member's ID (16 hexadecimal digits)
+    #[arg(
+        long,
+        value_name = "ID",
+        requires_all = ["public_key", "address"],
+        conflicts_with = "machine"
+    )]
+    id: Option<MemberId>,
+    /// The new member's public key (64 hexadecimal digits)
+    #[arg(long, value_name = "KEY", requires = "id")]
+    public_key: Option<String>,
+    /// The address at which other servers reach it
+    #[arg(long, value_name = "HOST:PORT", requires = "id", value_parser = address)]
+    address: Option<String>,
+}
+
+/// A descriptor with another text in this place would cut the member off.
+fn address(text: &str) -> Result<String, String> {
+    host_port(text).ok_or_else(|| "expected host:port, such as one.example.org:7421".to_owned())
+}
+
+/// `coffer member set`
+async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -> Result<()> {
+    let mut operator = Operator::new(global, admin).await?;
+    ensure!(
+        operator.dir.is_none(),
+        "the member addresses of a `coffer dev` cluster cannot be changed"
+    );
+    let id = operator.member(member)?;
+    let told = format!("member {id} now has address {address}");
+    operator
+        .change(|next| {
+            if let Some(member) = next.members.iter_mut().find(|member| member.id == id) {
+                member.address = address;
+            }
+        })
+        .await?;
+    operator.told(&told);
+    Ok(())
+}
+
+/// `coffer member`
+pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()> {
+    let (admin, lost, new) = match command {
+        MemberCommand::List => return Console { global }.member_list().await,
+        MemberCommand::Set { member, admin, address } => {
+            return set(&global, admin, &member, address).await;
+        }
+        MemberCommand::Add { admin, new } => (admin, None, Some(new)),
+        MemberCommand::Replace { member, admin, new } => (admin, Some(member), Some(new)),
+        MemberCommand::Remove { member, admin } => (admin, Some(member), None),
+    };
+    let mut operator = Operator::new(&global, admin).await?;
+    let lost = lost.map(|member| operator.member(&member)).transpose()?;
+    let new = match new {
+        None => None,
+        Some(NewMember { machine: Some(machine), .. }) => {
+            let made = operator.added(&machine)?.member.with_context(|| {
+                format!("{machine} has no metadata member; prepare a machine with `coffer cluster add-machine --member`")
+            })?;
+            let key = public_key_of(&made.public_key)?;
+            Some(Member { id: made.id.parse()?, key, address: made.address })
+        }
+        Some(NewMember { id: Some(id), public_key: Some(key), address: Some(address), .. }) => {
+            Some(Member { id, key: public_key_of(&key)?, address })
+        }
+        Some(_) => {
+            let made = operator.make(Role::Metadata)?;
+            let address = made.process.address.to_string();
+            Some(Member { id: made.process.id.parse()?, key: made.key, address })
+        }
+    };
+    let id = new.as_ref().map(|member| member.id);
+    operator
+        .change(|next| {
+            next.members.retain(|member| Some(member.id) != lost);
+            next.members.extend(new);
+        })
+        .await?;
+    if let Some(lost) = lost {
+        operator.told(&format!("member {lost} removed"));
+    }
+    if let Some(id) = id {
+        operator.told(&format!(
+            "member {id} added; it votes once it has caught up (see `coffer status`)"
+        ));
+    }
+    Ok(())
+}

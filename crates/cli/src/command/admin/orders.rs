@@ -1,0 +1,198 @@
+//! `coffer order`: what administrators decide for the whole cluster beyond who belongs to it.
+
+use anyhow::{Context, Result};
+use clap::Subcommand;
+use coffer_model::hash::{Hash, payload_hash};
+use coffer_model::name::UserName;
+use coffer_model::order::Decision;
+use coffer_model::time::LogTime;
+use coffer_service::config::units;
+use serde_json::json;
+
+use crate::command::admin::{AdminArgs, Operator, show};
+use crate::ui::args::Global;
+use crate::ui::exit::Waits;
+use crate::ui::sizes;
+
+/// `coffer order`, the previous spelling of `cluster set`, `quota set` and `user`.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OrderCommand {
+    /// Same as `coffer cluster set retention`
+    Retention(RetentionArgs),
+    /// Same as `coffer quota set`
+    Quota {
+        /// The user [default: all users without an individual quota]
+        #[arg(long)]
+        user: Option<String>,
+        /// The limit, such as 500M or 1.5G, or `none`
+        bytes: String,
+        #[command(flatten)]
+        admin: AdminArgs,
+    },
+    /// Same as `coffer cluster set registration`
+    Registration(RegistrationArgs),
+    /// Same as `coffer user suspend`
+    Suspend(UserArgs),
+    /// Same as `coffer user resume`
+    Resume(UserArgs),
+    /// Same as `coffer user invite`
+    Invite(InviteArgs),
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RetentionArgs {
+    /// The retention period, such as 30d, 2w, 12h or 0s
+    #[arg(value_name = "DURATION")]
+    time: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RegistrationArgs {
+    /// Who can register
+    who: Registration,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct UserArgs {
+    /// The user name
+    user: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct InviteArgs {
+    /// How long the invite is valid
+    #[arg(long, default_value = "7d", value_name = "DURATION")]
+    expires: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+/// Who can register.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum Registration {
+    /// Anyone can register
+    Open,
+    /// Registration requires an invite
+    Invited,
+}
+
+/// `coffer order`
+pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
+    match command {
+        OrderCommand::Retention(RetentionArgs { time, admin }) => {
+            let ms = milliseconds(&time)?;
+            let mut operator = Operator::new(&global, admin).await?;
+            operator.order(Decision::Retention { ms }, None).await?;
+            operator.told(&format!("retention set: deleted files are purged after {time}"));
+            Ok(())
+        }
+        OrderCommand::Quota { user, bytes, admin } => {
+            let limit = quota(&bytes)?;
+            let mut operator = Operator::new(&global, admin).await?;
+            let name = user.as_deref().map(str::parse::<UserName>).transpose()?;
+            let home = match &name {
+                Some(name) => Some(operator.cluster.home_of(name).await?),
+                None => None,
+            };
+            operator.order(Decision::Quota { home, bytes: limit }, name.as_ref()).await?;
+            let whose = user.as_deref().unwrap_or("users without an individual quota");
+            operator.told(&format!("quota for {whose}: {bytes}"));
+            Ok(())
+        }
+        OrderCommand::Registration(RegistrationArgs { who, admin }) => {
+            let mut operator = Operator::new(&global, admin).await?;
+            let open = who == Registration::Open;
+            if operator.cluster.descriptor().open_registration != open {
+                operator.change(|next| next.open_registration = open).await?;
+            }
+            let text = if open { "anyone can register" } else { "registration requires an invite" };
+            operator.told(text);
+            Ok(())
+        }
+        OrderCommand::Suspend(UserArgs { user, admin }) => {
+            suspend(&global, &user, true, admin).await
+        }
+        OrderCommand::Resume(UserArgs { user, admin }) => {
+            suspend(&global, &user, false, admin).await
+        }
+        OrderCommand::Invite(InviteArgs { expires, admin }) => {
+            let ms = milliseconds(&expires)?;
+            let mut operator = Operator::new(&global, admin).await?;
+            let (secret, carried) = invite(&mut operator, ms).await?;
+            // Where others have to sign as well, this machine is the only one that knows the invite.
+            let is_made = match &carried {
+                Ok(()) => true,
+                Err(error) => error.downcast_ref::<Waits>().is_some(),
+            };
+            if is_made {
+                show(&global, &json!({ "invite": secret }), &secret);
+            }
+            carried
+        }
+    }
+}
+
+async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs) -> Result<()> {
+    let name: UserName = user.parse()?;
+    let mut operator = Operator::new(global, admin).await?;
+    let principal = operator.cluster.principal_of(&name).await?;
+    operator.order(Decision::Suspend { principal, suspended }, Some(&name)).await?;
+    operator.told(&if suspended {
+        format!("{name} is suspended: all sessions are revoked and logins are blocked")
+    } else {
+        format!("{name} can log in again")
+    });
+    Ok(())
+}
+
+/// Makes an invite for `ms` from now, and says how ordering it went.
+pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(String, Result<()>)> {
+    let mut secret = [0; 24];
+    getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;
+    let invite: Hash = payload_hash(&secret);
+    let now = LogTime::from_unix_ms(operator.cluster.status().await?.log_time_ms);
+    let ordered = operator.order(Decision::Invite { invite, expires: now.plus_ms(ms) }, None).await;
+    Ok((hex::encode(secret), ordered))
+}
+
+pub(crate) fn milliseconds(text: &str) -> Result<u64> {
+    Ok(u64::try_from(units::duration(text)?.as_millis())?)
+}
+
+fn quota(text: &str) -> Result<Option<u64>> {
+    if text == "none" {
+        return Ok(None);
+    }
+    let bytes = sizes::bytes(text);
+    bytes
+        .map(Some)
+        .with_context(|| format!("cannot set the quota to '{text}' (use a size or `none`)"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_and_sizes_are_read_or_refused() {
+        assert_eq!(milliseconds("30d").ok(), Some(30 * 86_400_000));
+        assert_eq!(milliseconds("2w").ok(), Some(14 * 86_400_000));
+        assert_eq!(milliseconds("0s").ok(), Some(0));
+        for wrong in ["", "d", "3", "3x", "-1d", "99999999999999999999d", "1é"] {
+            assert!(milliseconds(wrong).is_err(), "{wrong}");
+        }
+        assert_eq!(quota("none").ok(), Some(None));
+        assert_eq!(quota("1.5G").ok(), Some(Some(3 << 29)));
+        assert_eq!(quota("0").ok(), Some(Some(0)));
+        assert_eq!(quota("5G").ok(), Some(Some(5 << 30)));
+        for wrong in ["", "G", "5GG", "-1", "99999999999999T"] {
+            assert!(quota(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! `coffer put`
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use anyhow::Result;
+use coffer_client::{
+    ClientError, PutOptions, PutTreeOptions, Session, Transfer, TreeReport, WriteOptions,
+};
+use coffer_model::chunk::ChunkClass;
+use coffer_model::name::{FileName, RemotePath};
+use coffer_service::config::units;
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::ui::exit::Partial;
+use crate::ui::many::each;
+use crate::ui::output;
+use crate::ui::path::{below, into_directory, path};
+use crate::ui::progress::Progress;
+use crate::ui::selected::Selected;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Put {
+    /// Local files or directories, or `-` for standard input
+    #[arg(required = true, value_name = "SOURCE")]
+    sources: Vec<PathBuf>,
+    /// The remote destination
+    ///
+    /// Files are uploaded into a destination that is an existing directory, is a home or ends in `/`. With -r, the
+    /// destination becomes the copy itself, unless it is a home or ends in `/`.
+    target: String,
+    /// Upload directories recursively
+    #[arg(short, long)]
+    recursive: bool,
+    /// Upload only if the remote file is at this version; 0 means it must not exist
+    #[arg(long, value_name = "N", conflicts_with = "recursive")]
+    if_version: Option<u64>,
+    /// Use 64 KiB chunks instead of 1 MiB, for files with small random writes
+    #[arg(long)]
+    small_slots: bool,
+    /// Overwrite part of an existing file, starting at this offset, such as 4096 or 1M
+    #[arg(long, value_name = "SIZE", value_parser = units::size, conflicts_with_all = ["recursive", "append", "small_slots"])]
+    offset: Option<u64>,
+    /// Append to an existing file
+    #[arg(long, conflicts_with_all = ["recursive", "small_slots"])]
+    append: bool,
+    #[command(flatten)]
+    selected: Selected,
+}
+
+impl Put {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
+        if self.sources.len() > 1 && (self.if_version.or(self.offset).is_some() || self.append) {
+            let what =
+                "--if-version, --offset and --append require a single source file".to_owned();
+            return Err(ClientError::Invalid { what }.into());
+        }
+        let target = into_directory(&self.target, self.sources.len());
+        let put = async |session: &Session| {
+            // As `mkdir -p`: what comes first must not decide whether the others find it.
+            if self.recursive && target.ends_with('/') {
+                let directory = path(&target)?;
+                if directory.split().is_some() {
+                    session.mkdir(&directory, true).await?;
+                }
+            }
+            let one = async |source: &PathBuf| {
+                let way = Way { source, target: &target };
+                if self.recursive && !way.is_single() {
+                    self.put_tree(console, session, way).await
+                } else if self.offset.is_some() || self.append {
+                    self.write_part(console, session, way).await
+                } else {
+                    self.put_file(console, session, way).await
+                }
+            };
+            each(&self.sources, one).await
+        };
+        console.in_session(put).await
+    }
+
+    fn class(&self) -> Option<ChunkClass> {
+        self.small_slots.then_some(ChunkClass::Small)
+    }
+
+    async fn put_tree(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let progress = Arc::new(Progress::new("put", console.global.json));
+        let mut remote = path(way.target)?;
+        // `.` has no name of its own: what is in it goes in.
+        let is_home = remote.split().is_none() && way.source.file_name().is_some();
+        if way.target.ends_with('/') || is_home {
+            remote = below(&remote, local_name(way.source)?)?;
+        }
+        let (class, selection) = (self.class(), self.selected.selection()?);
+        let options = PutTreeOptions { class, selection, ..PutTreeOptions::standard() };
+        let report = session.put_tree(way.source, &remote, &options, progress.clone()).await?;
+        progress.finish();
+        told_tree(console, "uploaded", &report)
+    }
+
+    /// Writes into a file that exists.
+    async fn write_part(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let remote = path(way.target)?;
+        let options = WriteOptions { if_version: self.if_version, ..WriteOptions::standard() };
+        let (source, offset) = (way.source, self.offset);
+        let report = if way.is_from_stdin() {
+            let reader = Box::new(std::io::stdin());
+            session.write_from(reader, source, &remote, offset, &options).await?
+        } else {
+            session.write_from_file(source, &remote, offset, &options).await?
+        };
+        told_report(console, &remote, report.version, report.length, &report.transfer);
+        Ok(())
+    }
+
+    async fn put_file(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
+        let progress = Progress::new("put", console.global.json);
+        let options = PutOptions {
+            class: self.class(),
+            if_version: self.if_version,
+            ..PutOptions::standard()
+        };
+        let (remote, report) = if way.is_from_stdin() {
+            let remote = path(way.target)?;
+            let reader = Box::new(std::io::stdin());
+            let report = session.put(reader, way.source, &remote, &options, &progress).await?;
+            (remote, report)
+        } else {
+            let source = way.source;
+            let metadata = std::fs::metadata(source).map_err(|error| ClientError::Local {
+                doing: "read",
+                path: source.into(),
+                why: error.into(),
+            })?;
+            if metadata.is_dir() {
+                let what = format!("{} is a directory; use -r", source.display());
+                return Err(ClientError::Invalid { what }.into());
+            }
+            let mut remote = path(way.target)?;
+            if way.target.ends_with('/') {
+                remote = below(&remote, local_name(source)?)?;
+            }
+            let put = match session.put_file(source, &remote, &options, &progress).await {
+                Err(ClientError::IsADirectory { .. }) if !way.target.ends_with('/') => {
+                    remote = below(&remote, local_name(source)?)?;
+                    session.put_file(source, &remote, &options, &progress).await
+                }
+                put => put,
+            };
+            (remote, put?)
+        };
+        progress.finish();
+        told_report(console, &remote, report.version, report.length, &report.transfer);
+        Ok(())
+    }
+}
+
+/// What goes where.
+#[derive(Clone, Copy)]
+struct Way<'a> {
+    source: &'a Path,
+    target: &'a str,
+}
+
+impl Way<'_> {
+    fn is_from_stdin(&self) -> bool {
+        self.source == Path::new("-")
+    }
+
+    /// Whether it is one file, for which -r means nothing.
+    fn is_single(&self) -> bool {
+        self.is_from_stdin() || self.source.is_file()
+    }
+}
+
+/// The last name of a path on this machine.
+fn local_name(path: &Path) -> Result<FileName, ClientError> {
+    use std::os::unix::ffi::OsStrExt;
+    let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    let name = absolute.file_name().map(OsStrExt::as_bytes).unwrap_or_default();
+    FileName::from_bytes(name).map_err(|why| ClientError::InvalidName {
+        name: String::from_utf8_lossy(name).into_owned(),
+        why,
+    })
+}
+
+fn told_report(
+    console: &Console,
+    remote: &RemotePath,
+    version: u64,
+    length: u64,
+    transfer: &Transfer,
+) {
+    let mut value = transfer_json(transfer);
+    if let Value::Object(fields) = &mut value {
+        fields.insert("path".to_owned(), remote.exact().into());
+        fields.insert("version".to_owned(), version.into());
+        fields.insert("size".to_owned(), length.into());
+    }
+    let mut text = format!("{remote}: version {version}, {length} bytes");
+    if console.global.verbose {
+        text += &format!(
+            "; sent {} chunks ({} bytes) and {} bytes of slot metadata, skipped {} existing chunks",
+            transfer.slots_sent,
+            transfer.chunk_bytes_sent,
+            transfer.slot_change_bytes_sent,
+            transfer.chunks_skipped
+        );
+    }
+    console.told(&value, &text);
+}
+
+pub(crate) fn transfer_json(transfer: &Transfer) -> Value {
+    json!({
+        "chunks_sent": transfer.slots_sent,
+        "chunk_bytes_sent": transfer.chunk_bytes_sent,
+        "slot_bytes_sent": transfer.slot_change_bytes_sent,
+        "chunks_skipped": transfer.chunks_skipped,
+        "holes": transfer.holes,
+    })
+}
+
+/// Says what became of a tree. Some files that failed are an error of their own.
+pub(super) fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
+    let mut value = transfer_json(&report.transfer);
+    if let Value::Object(fields) = &mut value {
+        for (key, number) in [
+            ("files", report.files),
+            ("directories", report.directories),
+            ("symlinks", report.symlinks),
+            ("bytes", report.bytes),
+            ("failed", report.failed),
+            ("passed_over", report.passed_over),
+        ] {
+            fields.insert(key.to_owned(), number.into());
+        }
+    }
+    let text = format!(
+        "{verb}: {} files, {} directories, {} symlinks, {}",
+        report.files,
+        report.directories,
+        report.symlinks,
+        output::size_text(report.bytes)
+    );
+    console.told(&value, &text);
+    if report.failed > 0 { Err(Partial.into()) } else { Ok(()) }
+}

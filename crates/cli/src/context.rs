@@ -1,0 +1,182 @@
+//! What all commands share: the options, the session of this machine's user, and how results are shown.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context, Result};
+use coffer_client::{
+    Authority, ClientError, Endpoint, Engine, HomeUsage, Reach, Session, SessionFile, StateDir,
+};
+use coffer_proto::v1::GetStatusResponse;
+use serde_json::Value;
+
+use crate::ui::args::Global;
+use crate::ui::output::{self, bytes_text, time_text};
+
+/// Where a command is run.
+pub(crate) struct Console {
+    pub(crate) global: Global,
+}
+
+/// Names the items that failed verification. A command that polls keeps one, so that a lasting failure is printed once.
+#[derive(Default)]
+pub(crate) struct SkipReport(BTreeSet<String>);
+
+impl SkipReport {
+    pub(crate) fn print_new(&mut self, session: &Session) {
+        let previous = std::mem::take(&mut self.0);
+        for error in session.skipped() {
+            let text = error.to_string();
+            if self.0.insert(text.clone()) && !previous.contains(&text) {
+                output::report(&error.into());
+            }
+        }
+    }
+}
+
+impl Console {
+    pub(crate) fn file(&self) -> Result<SessionFile, ClientError> {
+        SessionFile::standard(&self.global.session)
+    }
+
+    pub(crate) fn session(&self) -> Result<Session, ClientError> {
+        let mut state = self.file()?.load()?;
+        if let Some(server) = self.global.server.as_deref().filter(|it| *it != state.server()) {
+            state.reach(server, self.global.server_name.as_deref());
+        }
+        let session = Session::resume_by(state, &StateDir::standard()?, self.global.path.into())?;
+        session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
+        Ok(session)
+    }
+
+    /// Does something as the user who is logged in.
+    pub(crate) async fn in_session(
+        &self,
+        work: impl AsyncFnOnce(&Session) -> Result<()>,
+    ) -> Result<()> {
+        let session = self.session().map_err(|error| match error {
+            // A session that another program has opened may be elsewhere.
+            ClientError::NotLoggedIn => {
+                let place = self.file().map(|file| file.path().display().to_string());
+                let place = place.unwrap_or_default();
+                anyhow::Error::from(error)
+                    .context(format!("no session found in {place} (set by XDG_RUNTIME_DIR)"))
+            }
+            error => error.into(),
+        })?;
+        let session = session.tolerant();
+        session.can_save_marks().await.context(
+            "cannot save local state, so nothing was done; set XDG_STATE_HOME to a writable directory",
+        )?;
+        let done = with_figures(&session, work(&session).await).await;
+        // What was seen is remembered also when the command failed.
+        let saved = session.save_marks().await;
+        session.settle().await;
+        self.tell_ways(&session);
+        let mut skipped = session.skipped();
+        // The last skipped item becomes the command's error, unless the command has its own.
+        let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
+        skipped.into_iter().for_each(|error| output::report(&error.into()));
+        done?;
+        match saved {
+            // What was to be done is done.
+            Err(error @ ClientError::Local { .. }) => {
+                let text = "warning: cannot save the verified cluster state for later commands";
+                output::remark(&format!("{text}: {}", output::chain(&error.into())));
+                Ok(())
+            }
+            saved => Ok(saved?),
+        }
+    }
+
+    /// The cluster that `--server` names, without a session.
+    pub(crate) async fn engine(&self) -> Result<Engine> {
+        let Some(server) = self.global.server.clone() else {
+            let what = "no server specified; pass --server HOST:PORT or set COFFER_SERVER";
+            return Err(ClientError::Invalid { what: what.to_owned() }.into());
+        };
+        let authority = match &self.global.ca {
+            Some(file) => Authority::PemFile(file.clone()),
+            None => Authority::Pinned,
+        };
+        let server_name = self.global.server_name.clone();
+        let endpoint = Endpoint { server, server_name, authority };
+        Ok(Engine::connect_by(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
+    }
+
+    /// Shows JSON or text.
+    pub(crate) fn show(&self, value: &Value, text: &str) {
+        if self.global.json { output::json(value) } else { output::line(text) }
+    }
+
+    /// Says by which way chunks went, if it was asked for.
+    fn tell_ways(&self, session: &Session) {
+        if self.global.verbose {
+            let ways = session.ways();
+            if self.global.json {
+                output::json_remark(&output::ways_json(&ways));
+            } else {
+                output::remark(&output::ways_text(&ways));
+            }
+        }
+    }
+
+    /// Says to programs what was done; people see that no error came.
+    pub(crate) fn noted(&self, value: &Value) {
+        if self.global.json {
+            output::json(value);
+        }
+    }
+
+    /// Says what was done, to whoever watches.
+    pub(crate) fn told(&self, value: &Value, text: &str) {
+        if self.global.json { output::json(value) } else { output::remark(text) }
+    }
+
+    /// The state of a cluster is no secret; nobody needs to be logged in to see it.
+    pub(crate) async fn cluster_status(&self) -> Result<GetStatusResponse> {
+        match self.session() {
+            Ok(session) => Ok(session.status().await?),
+            Err(_) => Ok(self.engine().await?.status().await?),
+        }
+    }
+
+    /// Which storage nodes are within reach of this machine.
+    pub(crate) async fn reach(&self) -> Option<Reach> {
+        match self.session() {
+            Ok(session) => session.reach().await,
+            Err(_) => self.engine().await.ok()?.reach().await,
+        }
+    }
+}
+
+/// Where a quota is used up, says how much it is, as far as the cluster can be asked.
+pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
+    let Err(error) = done else { return Ok(()) };
+    let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
+        return Err(error);
+    };
+    let text = match (session.usage_of(owner).await, session.status().await) {
+        (Ok(usage), Ok(status)) if owner == session.name() => {
+            figures_text("your files", &usage, status.retention_ms)
+        }
+        (Ok(usage), Ok(status)) => {
+            figures_text(&format!("the files of group {owner}"), &usage, status.retention_ms)
+        }
+        _ => format!("files in /{owner} count towards the quota of {owner}"),
+    };
+    Err(error.context(text))
+}
+
+fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+    let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
+    format!(
+        "{files} use {} of {allowed}, and this write would exceed the quota; deleted files count until they are \
+         purged, {} after deletion",
+        bytes_text(usage.used_bytes),
+        time_text(retention_ms)
+    )
+}
+
+/// Threads for what waits for a disk. Each keeps some megabytes for what it allocates, so hundreds of them
+/// would take more memory than everything else.
+pub(crate) const BLOCKING_THREADS_MAX: usize = 32;

@@ -1,0 +1,332 @@
+//! `coffer cluster init`: the folders of a cluster that runs on several machines, made in one place by whoever will
+//! be its administrator; later its new certificates, and the folders of machines that are added.
+//!
+//! ```text
+//! <dir>/descriptor  layout  ca.pem    the signed records of the cluster, and what clients trust
+//! <dir>/founded.json                  where it was founded, and what was added
+//! <dir>/secret/                       the administrator's key, the authority's key, the login seed: stays
+//! <dir>/certificates/<machine>/       the present certificates of a machine, laid out like its folder
+//! <dir>/<machine>/                    goes to that machine, once, to wherever it is to be
+//!     descriptor  layout  ca.pem
+//!     metadata/  storage/  gateway/   config.toml and tls/ of each server, and the volume in data/
+//! ```
+
+pub(crate) mod certificates;
+mod folder;
+mod newcomer;
+pub(crate) mod record;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::builder::RangedI64ValueParser;
+use coffer_join::volume::{init_member, init_node};
+use coffer_model::descriptor::{Member, StorageNode};
+use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
+use serde_json::json;
+
+use crate::provision::bootstrap::{
+    CLUSTER_FILE, Founder, LAYOUT_FILE, MACHINES_FILE, OPAQUE_FILE, Role, authority_file,
+    descriptor_file,
+};
+use crate::provision::machines::folder::{Site, port_of, volume};
+use crate::provision::machines::record::{PORT, Record};
+use crate::ui::args::Global;
+use crate::ui::output;
+
+/// The most machines of a new cluster; more come with `coffer node add`.
+const MACHINES_MAX: usize = 256;
+/// How many machines get a metadata member, where there are as many.
+const MEMBERS: usize = 3;
+/// Ports from the first one on: of gateway, metadata member and storage node, then where each serves health
+/// and metrics.
+const PORTS: u16 = 6;
+/// What else is in the cluster's folder.
+const RESERVED: [&str; 6] =
+    ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
+
+/// The default of `--dir`.
+const DIR: &str = "coffer-cluster";
+
+fn first_port() -> RangedI64ValueParser<u16> {
+    clap::value_parser!(u16).range(1..=i64::from(u16::MAX - PORTS))
+}
+
+/// `coffer cluster init`
+#[derive(Debug, clap::Args)]
+pub(crate) struct InitArgs {
+    /// The output directory
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's name and its host name or IP address; repeat for each machine
+    ///
+    /// Each machine is its own zone. A cluster of three or more machines tolerates the loss of any one.
+    #[arg(long = "machine", value_name = "NAME=HOST", required = true, value_parser = parse_machine)]
+    machines: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of six consecutive ports: gateway, metadata, storage, then the health port of each [default: 7420]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Require an invite to register (see `coffer user invite`)
+    #[arg(long = "invite-only", alias = "by-invite")]
+    by_invite: bool,
+}
+
+/// `coffer cluster renew-certs`
+#[derive(Debug, clap::Args)]
+pub(crate) struct RenewArgs {
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's new host name or IP address; the previous one stays valid
+    #[arg(long, value_name = "NAME=HOST", value_parser = parse_machine)]
+    moved: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+}
+
+/// `coffer cluster add-machine`
+#[derive(Debug, clap::Args)]
+pub(crate) struct AddMachineArgs {
+    /// The machine's name and its host name or IP address
+    #[arg(value_name = "NAME=HOST", value_parser = parse_machine)]
+    machine: Machine,
+    /// The directory created by `coffer cluster init`
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// An additional host name or IP address for the gateway certificate
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of the machine's six ports [default: as on the other machines]
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Also prepare a metadata member, for `coffer member add` or `coffer member replace`
+    #[arg(long)]
+    member: bool,
+}
+
+/// `coffer found`, the previous spelling of the three commands above.
+#[derive(Debug, Default, clap::Args)]
+pub(crate) struct FoundArgs {
+    /// The cluster directory
+    #[arg(long, default_value = DIR)]
+    dir: PathBuf,
+    /// A machine's name and its host name or IP address; repeat for each machine
+    #[arg(
+        long = "machine",
+        value_name = "NAME=HOST",
+        required_unless_present_any = ["renew", "add"],
+        value_parser = parse_machine
+    )]
+    machines: Vec<Machine>,
+    /// An additional host name or IP address for the gateway certificates
+    #[arg(long = "san", alias = "also", value_name = "HOST")]
+    also: Vec<String>,
+    /// The first of each machine's six ports
+    #[arg(long, value_parser = first_port())]
+    port: Option<u16>,
+    /// Require an invite to register
+    #[arg(long = "invite-only", alias = "by-invite")]
+    by_invite: bool,
+    /// Same as `coffer cluster renew-certs`
+    #[arg(long, conflicts_with_all = ["machines", "port", "by_invite", "add"])]
+    renew: bool,
+    /// With --renew: a machine's new host name or IP address
+    #[arg(long, value_name = "NAME=HOST", requires = "renew", value_parser = parse_machine)]
+    moved: Vec<Machine>,
+    /// Same as `coffer cluster add-machine`
+    #[arg(
+        long,
+        value_name = "NAME=HOST",
+        conflicts_with_all = ["machines", "by_invite"],
+        value_parser = parse_machine
+    )]
+    add: Option<Machine>,
+    /// With --add: also prepare a metadata member
+    #[arg(long, requires = "add")]
+    member: bool,
+}
+
+impl From<InitArgs> for FoundArgs {
+    fn from(InitArgs { dir, machines, also, port, by_invite }: InitArgs) -> Self {
+        Self { dir, machines, also, port, by_invite, ..Self::default() }
+    }
+}
+
+impl From<RenewArgs> for FoundArgs {
+    fn from(RenewArgs { dir, moved, also }: RenewArgs) -> Self {
+        Self { dir, moved, also, renew: true, ..Self::default() }
+    }
+}
+
+impl From<AddMachineArgs> for FoundArgs {
+    fn from(AddMachineArgs { machine, dir, also, port, member }: AddMachineArgs) -> Self {
+        Self { dir, also, port, member, add: Some(machine), ..Self::default() }
+    }
+}
+
+#[derive(Clone, Debug)]
+struct Machine {
+    name: String,
+    host: String,
+}
+
+fn parse_machine(text: &str) -> Result<Machine, String> {
+    let (name, host) = text.split_once('=').ok_or("expected NAME=HOST, such as one=10.0.0.1")?;
+    let fits = |text: &str| {
+        !text.is_empty()
+            && !text.starts_with(['-', '.'])
+            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte))
+    };
+    if !fits(name) || RESERVED.contains(&name) || name.len() > 63 {
+        return Err(format!(
+            "invalid or reserved machine name {name:?}; use up to 63 letters, digits, - and _"
+        ));
+    }
+    if !fits(host) && host.parse::<Ipv6Addr>().is_err() {
+        return Err(format!("{host:?} is not a valid host name or IP address"));
+    }
+    Ok(Machine { name: name.to_owned(), host: host.to_owned() })
+}
+
+impl Machine {
+    /// `host:port` for others.
+    fn at(&self, port: u16) -> String {
+        match self.host.parse::<IpAddr>() {
+            Ok(address) => SocketAddr::new(address, port).to_string(),
+            Err(_) => format!("{}:{port}", self.host),
+        }
+    }
+
+    /// Where its servers listen: at its address, or, where only its name is known, at all it has.
+    fn listen(&self, port: u16) -> SocketAddr {
+        let all = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
+        SocketAddr::new(self.host.parse().unwrap_or(all), port)
+    }
+}
+
+/// `coffer found`
+pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
+    match &args.add {
+        Some(machine) => newcomer::add(global, args, machine).await,
+        None if args.renew => certificates::renew(global, args),
+        None => found(global, args),
+    }
+}
+
+/// Makes the folders.
+fn found(global: &Global, args: &FoundArgs) -> Result<()> {
+    check(args)?;
+    let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));
+    let founder = Founder::new(dir)?;
+    let members = if args.machines.len() < MEMBERS { 1 } else { MEMBERS };
+    let (mut seats, mut nodes) = (Vec::new(), Vec::new());
+    for (number, machine) in args.machines.iter().enumerate() {
+        let home = dir.join(&machine.name);
+        create_private_dir(&home)?;
+        if number < members {
+            let (id, key) = init_member(&volume(&home, Role::Metadata))?;
+            seats.push(Member { id, key, address: machine.at(port_of(Role::Metadata, port)) });
+        }
+        let (id, key) = init_node(&volume(&home, Role::Storage))?;
+        nodes.push(StorageNode { id, key, zone: machine.name.clone(), weight: 1 });
+    }
+    let cluster = founder.sign(seats, nodes, !args.by_invite)?;
+    for (number, machine) in args.machines.iter().enumerate() {
+        let home = dir.join(&machine.name);
+        for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
+            let name = file.file_name().context("the path has no file name")?;
+            write_atomically(&home.join(name), &std::fs::read(&file)?, PRIVATE_FILE)?;
+        }
+        let mut roles = vec![Role::Storage, Role::Gateway];
+        if number < members {
+            roles.push(Role::Metadata);
+            let setup = home.join("metadata").join(OPAQUE_FILE);
+            write_atomically(&setup, &founder.opaque_setup, PRIVATE_FILE)?;
+        }
+        let site = Site {
+            machine,
+            home,
+            authority: &founder.authority,
+            port,
+            also: &args.also,
+            is_later: false,
+        };
+        for role in roles {
+            site.install(role, number == 0)?;
+        }
+        certificates::keep_all(dir, &machine.name, &site.home, &founder.authority)?;
+    }
+    let gateway = |machine: &Machine| machine.at(port_of(Role::Gateway, port));
+    let record = Record {
+        cluster: cluster.to_string(),
+        machines: args.machines.len(),
+        members,
+        port,
+        gateways: args.machines.iter().map(gateway).collect(),
+        also: args.also.clone(),
+        added: BTreeMap::new(),
+    };
+    record.save(dir)?;
+    if global.json {
+        let Record { cluster, machines, members, gateways, .. } = record;
+        output::json(&json!({
+            "cluster": cluster, "machines": machines, "members": members, "gateways": gateways,
+        }));
+    } else {
+        output::line(&next_steps(args, &record));
+    }
+    Ok(())
+}
+
+fn check(args: &FoundArgs) -> Result<()> {
+    let count = args.machines.len();
+    ensure!(count >= 2, "a cluster needs at least two machines; use `coffer dev` to run on one");
+    ensure!(
+        count <= MACHINES_MAX,
+        "too many machines: {count} given, at most {MACHINES_MAX} allowed"
+    );
+    let names: BTreeSet<_> = args.machines.iter().map(|machine| &machine.name).collect();
+    let hosts: BTreeSet<_> = args.machines.iter().map(|machine| &machine.host).collect();
+    ensure!(
+        names.len() == count && hosts.len() == count,
+        "each machine needs a unique name and host"
+    );
+    let taken = args.dir.join(MACHINES_FILE).exists() || args.dir.join(CLUSTER_FILE).exists();
+    if taken || args.machines.iter().any(|machine| args.dir.join(&machine.name).exists()) {
+        bail!(
+            "{} already contains a cluster; choose another directory with --dir",
+            args.dir.display()
+        );
+    }
+    Ok(())
+}
+
+fn next_steps(args: &FoundArgs, record: &Record) -> String {
+    let (dir, cluster) = (args.dir.display(), &record.cluster);
+    let with: Vec<_> = args.machines[..record.members].iter().map(|it| it.name.as_str()).collect();
+    let mut text = format!(
+        "cluster {cluster}\n\n\
+         Copy {dir}/<machine> to each machine, then delete the local copy: copying it again would overwrite the \
+         machine's data.\n\
+         On each machine, run in that directory:\n  \
+         coffer metadata --config metadata/config.toml     on {}\n  \
+         coffer storage --config storage/config.toml\n  \
+         coffer gateway --config gateway/config.toml\n\n\
+         Then, on any computer that has {dir}/ca.pem:\n  \
+         export COFFER_SERVER={} COFFER_CA={dir}/ca.pem\n  \
+         coffer status\n\n\
+         Back up {dir}/secret and keep it private: it contains the administrator and CA keys. No server needs it.",
+        with.join(", "),
+        record.gateways.join(","),
+    );
+    if args.machines.len() < MEMBERS {
+        text += "\n\nA two-machine cluster needs both machines. Use three to tolerate a failure.";
+    }
+    text
+}

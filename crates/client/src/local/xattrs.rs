@@ -1,0 +1,65 @@
+//! Extended attributes of local files. Those of users are kept (`user.…`); the others belong to a machine and its kernel.
+
+use std::fmt::Display;
+use std::fs::File;
+use std::path::Path;
+
+use coffer_crypto::content::Xattrs;
+use rustix::fs::{XattrFlags, fgetxattr, flistxattr, flistxattr_query, fsetxattr};
+use rustix::io::Errno;
+
+/// What the names of a user's own begin with.
+const OF_USERS: &[u8] = b"user.";
+/// The longest list of names, and the longest value, that Linux gives.
+const BYTES_MAX: usize = 64 << 10;
+
+/// The attributes of a file; none where its file system has none. What cannot be kept is left out: the file matters more than
+/// what a program has noted beside it.
+pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
+    let mut found = Xattrs::default();
+    let left_out = |name: &[u8], error: &dyn Display| {
+        let (path, name) = (path.display(), String::from_utf8_lossy(name));
+        tracing::warn!(%error, %path, %name, "skipping extended attributes");
+    };
+    // Most files have none, and say so without a buffer.
+    match flistxattr_query(file) {
+        Ok(0) | Err(Errno::NOTSUP) => return found,
+        Ok(_) => {}
+        Err(error) => {
+            left_out(b"all", &error);
+            return found;
+        }
+    }
+    let (mut names, mut value) = (vec![0; BYTES_MAX], vec![0; BYTES_MAX]);
+    let length = match flistxattr(file, &mut names[..]) {
+        Ok(length) => length,
+        Err(error) => {
+            left_out(b"all", &error);
+            return found;
+        }
+    };
+    let names = names[..length].split(|byte| *byte == 0);
+    for name in names.filter(|name| name.starts_with(OF_USERS)) {
+        match fgetxattr(file, name, &mut value[..]) {
+            Ok(length) => {
+                if let Err(error) = found.insert(name, &value[..length]) {
+                    left_out(name, &error);
+                }
+            }
+            // It was removed just now.
+            Err(Errno::NODATA) => {}
+            Err(error) => left_out(name, &error),
+        }
+    }
+    found
+}
+
+/// Gives a file its attributes, as far as its file system takes them.
+pub(crate) fn write(file: &File, path: &Path, xattrs: &Xattrs) {
+    for (name, value) in xattrs.iter().filter(|(name, _)| name.starts_with(OF_USERS)) {
+        if let Err(error) = fsetxattr(file, name, value, XattrFlags::empty()) {
+            let (path, name) = (path.display(), String::from_utf8_lossy(name));
+            tracing::warn!(%error, %path, %name, "cannot set an extended attribute");
+        }
+    }
+}

@@ -1,0 +1,383 @@
+//! What the engine found, and what it refused, in the words of the files API. No refusal repeats a path,
+//! a name or content: its reason says what was wrong, and the caller knows what was asked for.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use coffer_client::{
+    AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Report, Session, Stat, TrashItem,
+    VersionInfo,
+};
+use coffer_model::name::{NameError, RemotePath, UserName};
+use coffer_model::object::Kind;
+use coffer_model::time::LogTime;
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::{status, status_with_retry};
+use prost_types::Timestamp;
+use tonic::{Code, Status};
+
+/// What a caller is told to wait when the cluster does not answer.
+const CLUSTER_PAUSE: Duration = Duration::from_secs(1);
+/// What a caller is told to wait whose name was tried too often; attempts are counted by the minute.
+const ATTEMPTS_PAUSE: Duration = Duration::from_secs(30);
+
+/// An argument that cannot be used.
+pub(crate) fn invalid(reason: &'static str, message: &str) -> Status {
+    status(Code::InvalidArgument, reason, message, &[])
+}
+
+/// Somebody who did not prove who they are.
+pub(crate) fn unauthenticated(reason: &'static str, message: &str) -> Status {
+    status(Code::Unauthenticated, reason, message, &[])
+}
+
+/// Reads a path with the one validator there is.
+pub(crate) fn remote_path(text: &str) -> Result<RemotePath, Status> {
+    text.parse().map_err(|why: NameError| invalid("PATH_INVALID", &why.to_string()))
+}
+
+/// Reads the name of a user.
+pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
+    text.parse().map_err(|why: NameError| invalid("NAME_INVALID", &why.to_string()))
+}
+
+/// What a failure of the engine is for the caller.
+pub(crate) fn refusal(error: &ClientError) -> Status {
+    use ClientError as E;
+    let (code, reason, message) = match error {
+        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "no such file or directory"),
+        E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no such user or group"),
+        E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name already exists"),
+        E::Conflict { .. } => (
+            Code::Aborted,
+            "VERSION_CONFLICT",
+            "the item was modified concurrently; check its current state and try again",
+        ),
+        E::Denied { .. } => (Code::PermissionDenied, "NOT_YOURS", "permission denied"),
+        E::NotEmpty { .. } => {
+            (Code::FailedPrecondition, "DIRECTORY_NOT_EMPTY", "the directory is not empty")
+        }
+        E::IsAHome { .. } => {
+            (Code::FailedPrecondition, "IS_A_DIRECTORY", "cannot move or remove a home directory")
+        }
+        E::IsADirectory { .. } => {
+            (Code::FailedPrecondition, "IS_A_DIRECTORY", "the path is a directory")
+        }
+        E::NotADirectory { .. } => {
+            (Code::FailedPrecondition, "NOT_A_DIRECTORY", "the path is not a directory")
+        }
+        E::NotAFile { .. } => {
+            (Code::FailedPrecondition, "NOT_A_FILE", "the path is not a regular file")
+        }
+        E::InvalidName { why, .. } => return invalid("PATH_INVALID", &why.to_string()),
+        E::Invalid { .. } => (Code::InvalidArgument, "ARGUMENT_INVALID", "invalid argument"),
+        E::InvalidArgument { field, .. } => {
+            let facts = [("field", (*field).to_owned())];
+            return status(Code::InvalidArgument, "ARGUMENT_INVALID", &error.to_string(), &facts);
+        }
+        E::CrossHome { .. } => (
+            Code::FailedPrecondition,
+            "OTHER_HOME",
+            "cannot move to another home directory; copy it instead",
+        ),
+        E::IntoItself { .. } => {
+            (Code::InvalidArgument, "INTO_ITSELF", "cannot move a directory into itself")
+        }
+        E::TooDeep { .. } => (
+            Code::FailedPrecondition,
+            "TOO_DEEP",
+            "the path would exceed the maximum directory depth",
+        ),
+        E::NameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN", "the user name is taken"),
+        E::InviteRequired => (
+            Code::PermissionDenied,
+            "INVITE_REQUIRED",
+            "registration requires a valid, unused invite",
+        ),
+        E::KeyChanged { .. } => {
+            // The caller has to ask that person; an administrator, why the cluster says so.
+            tracing::error!("the cluster returned a user key that differs from the pinned key");
+            let text = "this user's key has changed: someone may be impersonating them; compare fingerprints over a \
+                 separate channel";
+            (Code::FailedPrecondition, "KEY_CHANGED", text)
+        }
+        E::WrongPassword => {
+            (Code::Unauthenticated, "WRONG_PASSWORD", "wrong user name or password")
+        }
+        E::InvalidPassword { .. } => {
+            (Code::InvalidArgument, "PASSWORD_INVALID", "the password must be 1 to 1,024 bytes")
+        }
+        E::SessionExpired => {
+            (Code::Unauthenticated, "SESSION_ENDED", "session expired or revoked; log in again")
+        }
+        E::Clock { .. } => {
+            let text = "the gateway's clock is wrong; contact your administrator";
+            (Code::FailedPrecondition, "GATEWAY_CLOCK", text)
+        }
+        E::NoSuchSession => {
+            (Code::Unauthenticated, "TOKEN_UNKNOWN", "unknown session; log in again")
+        }
+        E::WrongToken => (Code::Unauthenticated, "TOKEN_WRONG", "invalid token; log in again"),
+        E::LocalCustody => (
+            Code::FailedPrecondition,
+            "LOCAL_CUSTODY",
+            "this user's keys are in local custody; use the command line or the end-to-end encrypted API",
+        ),
+        E::TooManyAttempts => {
+            let text = "too many login attempts for this user name; try again later";
+            let code = Code::ResourceExhausted;
+            return status_with_retry(code, "TOO_MANY_ATTEMPTS", text, &[], ATTEMPTS_PAUSE);
+        }
+        E::WrongPageToken => (
+            Code::InvalidArgument,
+            "PAGE_TOKEN_INVALID",
+            "the page token belongs to a different listing",
+        ),
+        E::ListingGone => (
+            Code::Aborted,
+            "LISTING_GONE",
+            "the listing was interrupted; restart it from the first page",
+        ),
+        E::QuotaExceeded { .. } => (
+            Code::ResourceExhausted,
+            "QUOTA_EXCEEDED",
+            "quota exceeded; ask an administrator to raise it",
+        ),
+        E::Unavailable { .. } | E::NotDurable { .. } | E::DataMissing { .. } => {
+            let text = if error.is_out_of_space() {
+                "the cluster is out of space; ask an administrator to add or free space"
+            } else {
+                "the cluster is unavailable or has too few storage nodes; try again"
+            };
+            let code = Code::Unavailable;
+            return status_with_retry(code, "CLUSTER_UNAVAILABLE", text, &[], CLUSTER_PAUSE);
+        }
+        E::Tampered { .. } | E::WrongCluster { .. } => {
+            // Nobody else sees this: the caller gets the refusal, an administrator has to look.
+            tracing::error!("cluster response failed verification; it may have been tampered with");
+            (
+                Code::DataLoss,
+                "DATA_TAMPERED",
+                "stored data failed verification and may have been tampered with; contact your administrator",
+            )
+        }
+        E::RolledBack { .. } => {
+            tracing::error!(
+                "cluster response is older than one seen before; the cluster may have been rolled back"
+            );
+            (
+                Code::DataLoss,
+                "ROLLED_BACK",
+                "the cluster may have been rolled back; contact your administrator",
+            )
+        }
+        E::OtherRelease => {
+            let text =
+                "the gateway and the cluster run different releases; contact your administrator";
+            (Code::Unimplemented, "UNSUPPORTED", text)
+        }
+        E::Newer { .. } => {
+            let text = "this item was written by a newer release; ask your administrator to upgrade the gateway";
+            (Code::Unimplemented, "UNSUPPORTED", text)
+        }
+        E::Unsupported { .. } => {
+            (Code::Unimplemented, "UNSUPPORTED", "the operation is not supported")
+        }
+        E::Refused { .. } => {
+            (Code::FailedPrecondition, "REFUSED", "the cluster rejected the request")
+        }
+        _ => (Code::Internal, "ENGINE_FAILED", "internal gateway error"),
+    };
+    status(code, reason, message, &[])
+}
+
+/// Describes the items that a tolerant session omitted from a listing.
+pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
+    let skipped = session.skipped();
+    if !skipped.is_empty() {
+        tracing::warn!(count = skipped.len(), "items of a listing failed verification");
+    }
+    skipped.iter().map(ToString::to_string).collect()
+}
+
+/// Who lost or gained access through a move or restore.
+pub(crate) fn access_effects(effects: &[AccessEffect]) -> Vec<pb::AccessEffect> {
+    let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect();
+    let effect = |it: &AccessEffect| pb::AccessEffect {
+        path: it.path.exact(),
+        lost: names(&it.lost),
+        gained: names(&it.gained),
+    };
+    effects.iter().map(effect).collect()
+}
+
+/// What a put led to, and the digest of what was put.
+pub(crate) fn written(report: &Report, sha256: Bytes) -> pb::Written {
+    let (version, length) = (report.version, report.length);
+    pb::Written { version, length, etag: report.etag.clone().unwrap_or_default(), sha256 }
+}
+
+/// A name of a directory.
+pub(crate) fn entry(directory: &RemotePath, entry: EntryInfo) -> Result<pb::File, Status> {
+    let path = directory.join(entry.name.clone());
+    let path = path.map_err(|why| invalid("PATH_INVALID", &why.to_string()))?;
+    Ok(pb::File { deleted: entry.deleted, ..file(&path, entry.stat) })
+}
+
+pub(crate) fn kind(kind: Kind) -> pb::FileKind {
+    match kind {
+        Kind::File => pb::FileKind::File,
+        Kind::Directory => pb::FileKind::Directory,
+        Kind::Symlink => pb::FileKind::Symlink,
+        _ => pb::FileKind::Unspecified,
+    }
+}
+
+/// How something left a path.
+fn gone(gone: &Gone) -> pb::Gone {
+    let how = match gone.how {
+        How::Removed => pb::GoneHow::Removed,
+        How::Moved => pb::GoneHow::Moved,
+        How::Replaced => pb::GoneHow::Replaced,
+        How::WithDirectory => pb::GoneHow::WithDirectory,
+    };
+    let at = Some(timestamp_ms(gone.at.unix_ms()));
+    pb::Gone { how: how.into(), at, by: gone.by.to_string() }
+}
+
+/// Something in the trash.
+pub(crate) fn trash_item(item: TrashItem) -> pb::TrashItem {
+    let left = Gone { how: item.how, at: item.deleted, by: item.by };
+    pb::TrashItem {
+        file: Some(pb::File { deleted: true, ..file(&item.path, item.stat) }),
+        gone: Some(gone(&left)),
+        kept_until: Some(timestamp_ms(item.kept_until.unix_ms())),
+        revision: item.revision,
+    }
+}
+
+/// The moment that a caller names.
+pub(crate) fn moment(at: &Timestamp) -> Result<Moment, Status> {
+    log_time("at", at).map(Moment::Time)
+}
+
+/// The time in a field.
+pub(crate) fn log_time(field: &str, at: &Timestamp) -> Result<LogTime, Status> {
+    let ms =
+        at.seconds.checked_mul(1000).map(|ms| ms.saturating_add(i64::from(at.nanos) / 1_000_000));
+    let ms = ms.and_then(|ms| u64::try_from(ms).ok());
+    let why =
+        || invalid("ARGUMENT_INVALID", &format!("`{field}` must be a valid time in or after 1970"));
+    Ok(LogTime::from_unix_ms(ms.ok_or_else(why)?))
+}
+
+/// When a file was last changed, in nanoseconds since the Unix epoch, as its writer says.
+pub(crate) fn nanoseconds(at: &Timestamp) -> Result<i64, Status> {
+    let nanos = Some(i64::from(at.nanos)).filter(|nanos| (0..1_000_000_000).contains(nanos));
+    let seconds = at.seconds.checked_mul(1_000_000_000);
+    let both = seconds.zip(nanos).and_then(|(seconds, nanos)| seconds.checked_add(nanos));
+    both.ok_or_else(|| invalid("ARGUMENT_INVALID", "`modified_at` is out of range"))
+}
+
+/// What a path leads to.
+pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
+    pb::File {
+        path: path.exact(),
+        kind: kind(stat.kind).into(),
+        length: stat.length,
+        version: stat.version,
+        mode: stat.mode,
+        modified_at: Some(timestamp(stat.mtime_ns)),
+        deleted: false,
+        link_target: stat
+            .target
+            .map(|target| String::from_utf8_lossy(&target).into_owned())
+            .unwrap_or_default(),
+        etag: stat.etag.unwrap_or_default(),
+        sha256: Bytes::new(),
+    }
+}
+
+/// A version of a file.
+pub(crate) fn version(info: &VersionInfo) -> pb::FileVersion {
+    pb::FileVersion {
+        version: info.version,
+        length: info.length,
+        modified_at: Some(timestamp(info.mtime_ns)),
+        committed_at: Some(timestamp_ms(info.committed.unix_ms())),
+        restored: info.restored.unwrap_or_default(),
+        revision: info.revision,
+        kind: kind(info.kind).into(),
+        author: info.author.to_string(),
+        gone: info.gone.as_ref().map(gone),
+    }
+}
+
+/// A time in milliseconds since the Unix epoch.
+pub(crate) fn timestamp_ms(ms: u64) -> Timestamp {
+    timestamp(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
+}
+
+fn timestamp(ns: i64) -> Timestamp {
+    let nanos = i32::try_from(ns.rem_euclid(1_000_000_000)).unwrap_or_default();
+    Timestamp { seconds: ns.div_euclid(1_000_000_000), nanos }
+}
+
+/// An invite as it is written; none where it is left out.
+pub(super) fn invite_of(text: &str) -> Result<Option<Vec<u8>>, Status> {
+    let invite = Some(text).filter(|text| !text.is_empty()).map(hex::decode).transpose();
+    invite.map_err(|_| invalid("INVITE_MALFORMED", "the invite must be hexadecimal"))
+}
+
+#[cfg(test)]
+mod tests {
+    use coffer_service::grpc::status::reason_of;
+
+    use super::*;
+
+    #[test]
+    fn no_refusal_repeats_what_it_is_about() {
+        let what = || "/alice/canary".to_owned();
+        let errors = [
+            ClientError::NotFound { what: what() },
+            ClientError::Exists { what: what() },
+            ClientError::Conflict { what: what() },
+            ClientError::Denied { what: what() },
+            ClientError::InvalidName { name: what(), why: NameError::Dots },
+            ClientError::Invalid { what: what() },
+            ClientError::Tampered { what: what() },
+            ClientError::Refused { detail: what() },
+            ClientError::Unavailable { detail: what() },
+            ClientError::InvalidPassword { why: what() },
+            ClientError::NameTaken { name: what() },
+        ];
+        for error in errors {
+            let refused = refusal(&error);
+            assert!(reason_of(&refused).is_some(), "{refused:?}");
+            assert!(!format!("{refused:?}").contains("canary"), "{refused:?}");
+        }
+        assert!(!format!("{:?}", remote_path("canary").err()).contains("canary"));
+    }
+
+    #[test]
+    fn a_full_disk_is_named_and_keeps_its_reason() {
+        let full = status(Code::ResourceExhausted, "DISK_FULL", "full", &[]);
+        let refused = refusal(&ClientError::of_status(&full));
+        assert!(refused.message().starts_with("the cluster is out of space"), "{refused:?}");
+        assert!(reason_of(&refused).is_some_and(|reason| reason.code == "CLUSTER_UNAVAILABLE"));
+    }
+
+    #[test]
+    fn times_before_the_epoch_are_times() {
+        let before = timestamp(-1);
+        assert_eq!((before.seconds, before.nanos), (-1, 999_999_999));
+        let after = timestamp_ms(1_500);
+        assert_eq!((after.seconds, after.nanos), (1, 500_000_000));
+        for ns in [-1, 0, 1_500_000_000, i64::MAX, i64::MIN + 1_000_000_000] {
+            assert_eq!(nanoseconds(&timestamp(ns)).ok(), Some(ns));
+        }
+        for (seconds, nanos) in [(i64::MAX, 0), (0, -1), (0, 1_000_000_000)] {
+            assert!(nanoseconds(&Timestamp { seconds, nanos }).is_err());
+        }
+    }
+}

@@ -1,0 +1,851 @@
+//! The files API: gRPC services that take and return plaintext. They run the same client engine as the command line,
+//! over the [`Engine`] that the host supplies: a gateway for users in gateway custody, or a process on the user's machine.
+//!
+//! What is here turns messages into calls of the engine and back. Keys are in [`sessions`], bounds in
+//! [`limits`], the queues before them in [`places`]. Passwords, tokens, paths and content appear in no log line, refusal or metric.
+
+mod answers;
+mod digest;
+mod download;
+mod find;
+mod limits;
+mod paging;
+mod peers;
+mod permissions;
+mod places;
+mod sessions;
+mod traffic;
+mod uploads;
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use coffer_client::{
+    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, PutOptions, Session,
+    SetBackMode, Silent, Which,
+};
+use coffer_model::hash::Hash;
+use coffer_model::id::{PrincipalId, WriteId};
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::session::CertificateHash;
+use coffer_proto::v1::files_service_server::FilesService;
+use coffer_proto::{CONTENT_BYTES_MAX, PAGE_SIZE_MAX, v1 as pb};
+use coffer_service::grpc::pace::allow_pauses;
+use coffer_service::grpc::status::{reason_of, status};
+use coffer_service::observe::audit::{Note, note_of};
+use coffer_service::observe::metrics::Metrics;
+use coffer_service::process::shutdown::Shutdown;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt, TryStreamExt};
+use prost::Message;
+use prost_types::Timestamp;
+use tonic::{Code, Request, Response, Status, Streaming};
+use zeroize::Zeroizing;
+
+use crate::answers::{
+    access_effects, entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path,
+    timestamp_ms, trash_item, user_name, verification_failures, version, written,
+};
+use crate::digest::{PassingDigest, sha256_of};
+use crate::find::{Wanted, find};
+use crate::limits::{Limits, network};
+use crate::places::Place;
+use crate::sessions::Sessions;
+pub use crate::traffic::Served;
+use crate::uploads::{Owner, Uploads};
+
+/// Names or versions on a page where the caller does not say.
+const PAGE_SIZE: u32 = 200;
+/// How often what is idle is looked for.
+const SWEEP_EVERY: Duration = Duration::from_secs(20);
+/// How long the client of an upload stream may be silent between two messages: as long as between the pieces of
+/// an upload in many calls.
+const PAUSE_MAX: Duration = uploads::IDLE_MAX;
+/// How much of a download is read ahead: enough to keep its client busy, and no more of the session's room.
+const READ_AHEAD_BYTES: u64 = 4 << 20;
+/// All the permission bits there are, with setuid, setgid and sticky.
+const MODE_MAX: u32 = 0o7777;
+/// The longest target of a symbolic link, as Linux has it.
+const LINK_TARGET_BYTES_MAX: usize = 4095;
+/// The longest name of a put.
+const REQUEST_ID_BYTES_MAX: usize = 64;
+
+/// Implements `FilesService`, `PermissionsService` and the plaintext calls of `PeersService`.
+pub struct Files {
+    sessions: Sessions,
+    uploads: Uploads,
+    limits: Limits,
+    served: Arc<Served>,
+}
+
+/// A call that may go on.
+struct Call<M> {
+    hash: CertificateHash,
+    session: Session,
+    place: Place<PrincipalId>,
+    message: M,
+}
+
+impl Files {
+    /// Serves the users of the cluster that `engine` reaches, and counts their content in `served`.
+    pub fn new(engine: Engine, served: Arc<Served>) -> Self {
+        let (uploads, limits) = (Uploads::new(), Limits::new());
+        Self { sessions: Sessions::new(engine), uploads, limits, served }
+    }
+
+    /// Shows in the metrics how much of each bound is used.
+    pub fn show_in(self: &Arc<Self>, metrics: &Metrics) {
+        self.limits.show_in(metrics);
+        self.uploads.show_in(metrics);
+        let files = Arc::downgrade(self);
+        metrics.limit("sessions", move || {
+            files.upgrade().map_or((0, 0), |files| files.sessions.usage())
+        });
+    }
+
+    /// Wipes what is idle, until shutdown.
+    pub async fn sweep(self: Arc<Self>, shutdown: Shutdown) {
+        loop {
+            tokio::select! {
+                () = shutdown.cancelled() => return,
+                () = tokio::time::sleep(SWEEP_EVERY) => {}
+            }
+            let now = Instant::now();
+            self.uploads.sweep(now);
+            self.sessions.sweep(now);
+        }
+    }
+
+    /// Finds the session of a call, and room for it, when it is its turn.
+    async fn admit<M: Message>(&self, request: Request<M>) -> Result<Call<M>, Status> {
+        let bytes = request.get_ref().encoded_len();
+        let (hash, session) = self.sessions.of(&request, bytes, &self.limits).await?;
+        let place = self.limits.calls.wait(session.principal(), bytes).await?;
+        Ok(Call { hash, session, place, message: request.into_inner() })
+    }
+
+    /// Finds the session of a call that takes as long as a stream, and room for it, if there is some.
+    async fn admit_stream<M>(&self, request: Request<M>) -> Result<Call<M>, Status> {
+        let (hash, session) = self.sessions.of(&request, 0, &self.limits).await?;
+        let place = self.limits.streams.enter(session.principal())?;
+        Ok(Call { hash, session, place, message: request.into_inner() })
+    }
+
+    /// Why a put was refused, with what its caller needs to go on.
+    async fn put_refused(
+        &self,
+        hash: &CertificateHash,
+        session: &Session,
+        path: &RemotePath,
+        if_version: Option<u64>,
+        error: &ClientError,
+    ) -> Status {
+        match error {
+            ClientError::NotFound { .. } if if_version.unwrap_or(0) == 0 => {
+                let text = "the parent directory does not exist; create it, or set `parents`";
+                let facts = [("missing", "directory".to_owned())];
+                status(Code::NotFound, "FILE_NOT_FOUND", text, &facts)
+            }
+            ClientError::Conflict { .. } => {
+                // Only a help: where it cannot be told, the refusal stands by itself.
+                let Ok(now) = session.stat(path).await else { return refusal(error) };
+                if if_version == Some(0) {
+                    return refusal(&ClientError::Exists { what: String::new() });
+                }
+                let facts = [
+                    ("current_version", now.version.to_string()),
+                    ("current_etag", now.etag.unwrap_or_default()),
+                ];
+                let text =
+                    "the item was modified concurrently; check its current state and try again";
+                status(Code::Aborted, "VERSION_CONFLICT", text, &facts)
+            }
+            _ => self.refused(hash, error),
+        }
+    }
+
+    /// The session as of the moment that a call names; `is_named` says whether the call names something else that is not
+    /// of the present.
+    async fn as_of(
+        &self,
+        hash: &CertificateHash,
+        session: Session,
+        at: Option<Timestamp>,
+        is_named: bool,
+    ) -> Result<Session, Status> {
+        let Some(at) = at else { return Ok(session) };
+        if is_named {
+            return Err(invalid(
+                "ARGUMENT_INVALID",
+                "`at` cannot be combined with a version or with deleted entries",
+            ));
+        }
+        let past = session.as_of(moment(&at)?).await;
+        past.map_err(|error| {
+            self.rejected_by(hash, &error, "`at` must be within the cluster's history")
+        })
+    }
+
+    /// What a failure is for the caller. A session that the cluster has ended is not kept open here.
+    fn refused(&self, hash: &CertificateHash, error: &ClientError) -> Status {
+        if matches!(error, ClientError::SessionExpired) {
+            self.uploads.abort_of(hash);
+            self.sessions.forget(hash);
+        }
+        refusal(error)
+    }
+
+    /// As [`Self::refused`], but explains an invalid argument with `rule`: the engine's own text may contain names.
+    fn rejected_by(&self, hash: &CertificateHash, error: &ClientError, rule: &str) -> Status {
+        match error {
+            ClientError::Invalid { .. } => invalid("ARGUMENT_INVALID", rule),
+            _ => self.refused(hash, error),
+        }
+    }
+
+    /// A session that was begun, for who began it.
+    fn begun(&self, begun: &CustodySession, name: &UserName, about: &Note) -> pb::SessionToken {
+        self.sessions.begun(begun);
+        about.user(name.as_str());
+        about.add(|subject| {
+            subject.session = Some(begun.token.session().as_hash().to_string());
+            subject.principal = Some(begun.session.principal().to_string());
+        });
+        let idle = i64::try_from(sessions::IDLE_MAX.as_secs()).unwrap_or_default();
+        pb::SessionToken {
+            token: begun.token.to_text().to_string(),
+            expires_at: Some(timestamp_ms(begun.session.expires().unix_ms())),
+            idle_timeout: Some(prost_types::Duration { seconds: idle, nanos: 0 }),
+        }
+    }
+}
+
+fn page_size(asked: u32) -> u32 {
+    match asked {
+        0 => PAGE_SIZE,
+        asked => asked.min(PAGE_SIZE_MAX),
+    }
+}
+
+fn page_token(token: &str) -> Option<&str> {
+    Some(token).filter(|token| !token.is_empty())
+}
+
+/// How a file is put, and whether directories are made for it.
+struct Choices {
+    options: PutOptions,
+    parents: bool,
+}
+
+impl Choices {
+    fn of(start: &pb::StartUploadRequest) -> Result<Self, Status> {
+        let pb::StartUploadRequest { mode, if_version, if_etag, modified_at, parents, .. } = start;
+        if mode.is_some_and(|mode| mode > MODE_MAX) {
+            let text = "`mode` must contain only permission bits: at most 4095 (07777)";
+            return Err(invalid("ARGUMENT_INVALID", text));
+        }
+        let options = PutOptions {
+            mode: *mode,
+            mtime_ns: modified_at.as_ref().map(nanoseconds).transpose()?,
+            if_version: *if_version,
+            if_etag: if_etag.clone(),
+            ..PutOptions::standard()
+        };
+        Ok(Self { options, parents: *parents })
+    }
+}
+
+/// Makes the directories above a path that are not there.
+async fn make_parents(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
+    match path.split() {
+        // A home is there, and has no name below itself.
+        Some((parent, _)) if !parent.names().is_empty() => session.mkdir(&parent, true).await,
+        _ => Ok(()),
+    }
+}
+
+fn content_fits(bytes: usize) -> Result<(), Status> {
+    if bytes <= CONTENT_BYTES_MAX {
+        return Ok(());
+    }
+    let text = "content is limited to 4 MiB per call; use an upload or a stream";
+    Err(invalid("CONTENT_TOO_LARGE", text))
+}
+
+/// The write of a put that has a name. Another path or other content gives another write, so a name that
+/// is used twice by mistake makes two versions and loses nothing.
+fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId>, Status> {
+    if request_id.is_empty() {
+        return Ok(None);
+    }
+    if request_id.len() > REQUEST_ID_BYTES_MAX {
+        return Err(invalid("REQUEST_ID_TOO_LONG", "the request ID must be at most 64 bytes"));
+    }
+    const DOMAIN: &str = "coffer/v1/gateway/put";
+    let mut named = Vec::with_capacity(32 * 3);
+    for part in [request_id.as_bytes(), path.as_bytes(), bytes] {
+        named.extend_from_slice(Hash::of(DOMAIN, part).as_bytes());
+    }
+    let hash = Hash::of(DOMAIN, &named);
+    let id = hash.as_bytes().first_chunk().copied().unwrap_or_default();
+    Ok(Some(WriteId::from_bytes(id)))
+}
+
+/// Why a stream made no file, where that is the stream's own fault.
+type Fault = Arc<Mutex<Option<Status>>>;
+
+/// The content of a stream. One that breaks, stalls, or is not as it should be, makes no file; `fault` says why.
+fn pieces_of(
+    parts: Streaming<pb::PutStreamRequest>,
+    fault: &Fault,
+    served: &Arc<Served>,
+) -> PieceStream {
+    use pb::put_stream_request::Part;
+    let start = (parts, Arc::clone(fault), Arc::clone(served));
+    let pieces = stream::try_unfold(start, |(mut parts, fault, served)| async move {
+        let why = match parts.message().await {
+            Ok(None) => return Ok(None),
+            Ok(Some(pb::PutStreamRequest { part: Some(Part::Data(bytes)) })) => {
+                served.take(bytes.len());
+                return Ok(Some((bytes, (parts, fault, served))));
+            }
+            Ok(Some(_)) => malformed("messages after the first must contain only data"),
+            Err(broken) => stream_fault(broken),
+        };
+        *fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+        Err(ClientError::Stopped)
+    });
+    pieces.boxed()
+}
+
+/// What the caller is told of a stream that cannot be read on: what the layer below says, where it gives a reason, as
+/// for a client that was silent for too long.
+fn stream_fault(broken: Status) -> Status {
+    match reason_of(&broken) {
+        Some(_) => broken,
+        None => malformed("the stream was interrupted or contains an invalid message"),
+    }
+}
+
+fn malformed(text: &str) -> Status {
+    invalid("STREAM_MALFORMED", text)
+}
+
+#[tonic::async_trait]
+impl FilesService for Files {
+    async fn register(
+        &self,
+        mut request: Request<pb::RegisterRequest>,
+    ) -> Result<Response<pb::RegisterResponse>, Status> {
+        let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
+        let name = user_name(&request.get_ref().name)?;
+        let _room = self.limits.login(network(&request)).await?;
+        let about = note_of(&request);
+        let invite = invite_of(&request.into_inner().invite)?;
+        let made = self.sessions.engine().register_in_custody(&name, &password, invite).await;
+        let (registered, begun) = made.map_err(|error| refusal(&error))?;
+        Ok(Response::new(pb::RegisterResponse {
+            session: Some(self.begun(&begun, &name, &about)),
+            recovery_code: registered.recovery_code.to_text().to_string(),
+        }))
+    }
+
+    async fn login(
+        &self,
+        mut request: Request<pb::LoginRequest>,
+    ) -> Result<Response<pb::LoginResponse>, Status> {
+        let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
+        let name = user_name(&request.get_ref().name)?;
+        let _room = self.limits.login(network(&request)).await?;
+        let about = note_of(&request);
+        let begun = self.sessions.engine().login_in_custody(&name, &password).await;
+        let begun = begun.map_err(|error| refusal(&error))?;
+        let session = Some(self.begun(&begun, &name, &about));
+        Ok(Response::new(pb::LoginResponse { session }))
+    }
+
+    async fn logout(
+        &self,
+        request: Request<pb::LogoutRequest>,
+    ) -> Result<Response<pb::LogoutResponse>, Status> {
+        let call = self.admit(request).await?;
+        self.uploads.abort_of(&call.hash);
+        let closed = call.session.close().await;
+        closed.map_err(|error| self.refused(&call.hash, &error))?;
+        self.sessions.forget(&call.hash);
+        Ok(Response::new(pb::LogoutResponse {}))
+    }
+
+    async fn change_password(
+        &self,
+        mut request: Request<pb::ChangePasswordRequest>,
+    ) -> Result<Response<pb::ChangePasswordResponse>, Status> {
+        let old = Zeroizing::new(std::mem::take(&mut request.get_mut().old_password));
+        let new = Zeroizing::new(std::mem::take(&mut request.get_mut().new_password));
+        let (about, from) = (note_of(&request), network(&request));
+        // The token shows that the gateways may see this password: it is of a user in their custody.
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let _room = self.limits.login(from).await?;
+        let (name, engine) = (session.name(), self.sessions.engine());
+        let open = if message.keep_sessions { OpenSessions::Keep } else { OpenSessions::End };
+        let changed = engine.change_password(name, &old, &new, open).await;
+        changed.map_err(|error| self.refused(&hash, &error))?;
+        let begun = engine.login_in_custody(name, &new).await;
+        let begun = begun.map_err(|error| self.refused(&hash, &error))?;
+        if open == OpenSessions::End {
+            self.uploads.abort_of(&hash);
+            self.sessions.forget(&hash);
+        }
+        let session = Some(self.begun(&begun, name, &about));
+        Ok(Response::new(pb::ChangePasswordResponse { session }))
+    }
+
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let pb::PutRequest { path: text, content, request_id, .. } = message;
+        let path = remote_path(&text)?;
+        let start = pb::StartUploadRequest {
+            path: String::new(),
+            size_hint: 0,
+            mode: message.mode,
+            if_version: message.if_version,
+            if_etag: message.if_etag,
+            modified_at: message.modified_at,
+            parents: message.parents,
+        };
+        let Choices { options, parents } = Choices::of(&start)?;
+        let bytes = match content {
+            Some(pb::put_request::Content::Data(bytes)) => bytes,
+            Some(pb::put_request::Content::Text(text)) => Bytes::from(text),
+            // A client of a later release may have sent content of a kind that is not known here; to take it
+            // for an empty file would be to put one over what is there.
+            None => {
+                let text = "content is missing: set `data` or `text` (empty for an empty file)";
+                return Err(invalid("CONTENT_MISSING", text));
+            }
+        };
+        content_fits(bytes.len())?;
+        self.served.take(bytes.len());
+        let write_id = write_of(&request_id, &text, &bytes)?;
+        let options = PutOptions { write_id, ..options };
+        let put = async {
+            if parents {
+                make_parents(&session, &path).await?;
+            }
+            session.put_bytes(&bytes, &path, &options).await
+        };
+        match put.await {
+            Ok(report) => {
+                let file = Some(written(&report, sha256_of(&bytes)));
+                Ok(Response::new(pb::PutResponse { file }))
+            }
+            Err(error) => {
+                Err(self.put_refused(&hash, &session, &path, options.if_version, &error).await)
+            }
+        }
+    }
+
+    async fn get(
+        &self,
+        request: Request<pb::GetRequest>,
+    ) -> Result<Response<pb::GetResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let pb::GetRequest { path, version, offset, length, as_text, at } = message;
+        let path = remote_path(&path)?;
+        let content_max = u64::try_from(CONTENT_BYTES_MAX).unwrap_or(u64::MAX);
+        if length > content_max {
+            let text = "reads are limited to 4 MiB per call; request less, or use a stream";
+            return Err(invalid("CONTENT_TOO_LARGE", text));
+        }
+        let version = Some(version).filter(|version| *version > 0);
+        let session = self.as_of(&hash, session, at, version.is_some()).await?;
+        let to = if length == 0 { u64::MAX } else { offset.saturating_add(length) };
+        let reader = session.open_range(&path, version, offset, to).await;
+        let mut reader = reader.map_err(|error| self.refused(&hash, &error))?;
+        let (version, file_length) = (reader.version(), reader.length());
+        if length == 0 && file_length.saturating_sub(offset) > content_max {
+            let text = "the rest of the file exceeds 4 MiB; request a range, or use a stream";
+            let facts = [("file_length", file_length.to_string())];
+            return Err(status(Code::OutOfRange, "CONTENT_TOO_LARGE", text, &facts));
+        }
+        let mut bytes = Vec::new();
+        while let Some(piece) = reader.next().await.map_err(|error| self.refused(&hash, &error))? {
+            bytes.extend_from_slice(&piece);
+        }
+        self.served.give(bytes.len());
+        use pb::get_response::Content;
+        let content = match String::from_utf8(bytes) {
+            Ok(text) if as_text => Content::Text(text),
+            Ok(text) => Content::Data(text.into_bytes().into()),
+            Err(error) => Content::Data(error.into_bytes().into()),
+        };
+        Ok(Response::new(pb::GetResponse { content: Some(content), version, file_length }))
+    }
+
+    async fn start_upload(
+        &self,
+        request: Request<pb::StartUploadRequest>,
+    ) -> Result<Response<pb::StartUploadResponse>, Status> {
+        let call = self.admit(request).await?;
+        let path = remote_path(&call.message.path)?;
+        let Choices { options, parents } = Choices::of(&call.message)?;
+        let owner = Owner { session: call.hash, user: call.session.principal() };
+        let session = call.session;
+        let put = |pieces| async move {
+            if parents {
+                make_parents(&session, &path).await?;
+            }
+            session.put_pieces(pieces, &path, &options).await
+        };
+        let upload_id = self.uploads.start(owner, put)?;
+        let idle = i64::try_from(uploads::IDLE_MAX.as_secs()).unwrap_or_default();
+        let idle_timeout = Some(prost_types::Duration { seconds: idle, nanos: 0 });
+        Ok(Response::new(pb::StartUploadResponse { upload_id, idle_timeout }))
+    }
+
+    async fn write_upload(
+        &self,
+        request: Request<pb::WriteUploadRequest>,
+    ) -> Result<Response<pb::WriteUploadResponse>, Status> {
+        let call = self.admit(request).await?;
+        let pb::WriteUploadRequest { upload_id, offset, data } = call.message;
+        content_fits(data.len())?;
+        self.served.take(data.len());
+        let next_offset = self.uploads.write(&call.hash, &upload_id, offset, data).await?;
+        Ok(Response::new(pb::WriteUploadResponse { next_offset }))
+    }
+
+    async fn finish_upload(
+        &self,
+        request: Request<pb::FinishUploadRequest>,
+    ) -> Result<Response<pb::FinishUploadResponse>, Status> {
+        let call = self.admit(request).await?;
+        let pb::FinishUploadRequest { upload_id, length } = call.message;
+        let (report, sha256) = self.uploads.finish(&call.hash, &upload_id, length).await?;
+        let file = Some(written(&report, sha256));
+        Ok(Response::new(pb::FinishUploadResponse { file }))
+    }
+
+    async fn abort_upload(
+        &self,
+        request: Request<pb::AbortUploadRequest>,
+    ) -> Result<Response<pb::AbortUploadResponse>, Status> {
+        let call = self.admit(request).await?;
+        self.uploads.abort(&call.hash, &call.message.upload_id)?;
+        Ok(Response::new(pb::AbortUploadResponse {}))
+    }
+
+    async fn put_stream(
+        &self,
+        request: Request<Streaming<pb::PutStreamRequest>>,
+    ) -> Result<Response<pb::PutStreamResponse>, Status> {
+        use pb::put_stream_request::Part;
+        allow_pauses(&request, PAUSE_MAX);
+        let Call { hash, session, place: _place, message: mut parts } =
+            self.admit_stream(request).await?;
+        let first = parts.message().await.map_err(stream_fault)?;
+        let start = match first.and_then(|first| first.part) {
+            Some(Part::Start(start)) => start,
+            _ => return Err(malformed("the first message must describe the file")),
+        };
+        let path = remote_path(&start.path)?;
+        let Choices { options, parents } = Choices::of(&start)?;
+        let (fault, digest) = (Fault::default(), PassingDigest::default());
+        let pieces = digest.of(pieces_of(parts, &fault, &self.served));
+        let put = async {
+            if parents {
+                make_parents(&session, &path).await?;
+            }
+            session.put_pieces(pieces, &path, &options).await
+        };
+        let error = match put.await {
+            Ok(report) => {
+                let file = Some(written(&report, digest.so_far()));
+                return Ok(Response::new(pb::PutStreamResponse { file }));
+            }
+            Err(error) => error,
+        };
+        let fault = fault.lock().unwrap_or_else(PoisonError::into_inner).take();
+        match fault {
+            Some(fault) => Err(fault),
+            None => Err(self.put_refused(&hash, &session, &path, options.if_version, &error).await),
+        }
+    }
+
+    type GetStreamStream = BoxStream<'static, Result<pb::GetStreamResponse, Status>>;
+
+    async fn get_stream(
+        &self,
+        request: Request<pb::GetStreamRequest>,
+    ) -> Result<Response<Self::GetStreamStream>, Status> {
+        use pb::get_stream_response::Part;
+        let Call { hash, session, place, message } = self.admit_stream(request).await?;
+        let pb::GetStreamRequest { path, version, offset, length, at } = message;
+        let path = remote_path(&path)?;
+        let version = Some(version).filter(|version| *version > 0);
+        let session = self.as_of(&hash, session, at, version.is_some()).await?;
+        let to = if length == 0 { u64::MAX } else { offset.saturating_add(length) };
+        let reader = session.open_range(&path, version, offset, to).await;
+        let reader = reader.map_err(|error| self.refused(&hash, &error))?;
+        let start = pb::GetStreamStart { version: reader.version(), file_length: reader.length() };
+        let first = Ok(pb::GetStreamResponse { part: Some(Part::Start(start)) });
+        let served = Arc::clone(&self.served);
+        let rest = download::messages(reader.with_read_ahead(READ_AHEAD_BYTES), place);
+        let rest = rest.map_ok(move |bytes| {
+            served.give(bytes.len());
+            pb::GetStreamResponse { part: Some(Part::Data(bytes)) }
+        });
+        Ok(Response::new(stream::once(async { first }).chain(rest).boxed()))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::FilesServiceListRequest>,
+    ) -> Result<Response<pb::FilesServiceListResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
+        if path.home().is_none() && token.is_some() {
+            // All homes are on one page, so no token is of it.
+            return Err(refusal(&ClientError::WrongPageToken));
+        }
+        let session = self.as_of(&hash, session.tolerant(), message.at, message.deleted).await?;
+        let page = session.list_page(&path, message.deleted, size, token).await;
+        let page = page.map_err(|error| self.refused(&hash, &error))?;
+        let files = page.items.into_iter().map(|item| entry(&path, item));
+        Ok(Response::new(pb::FilesServiceListResponse {
+            files: files.collect::<Result<_, _>>()?,
+            next_page_token: page.next.unwrap_or_default(),
+            verification_failures: verification_failures(&session),
+        }))
+    }
+
+    async fn stat(
+        &self,
+        request: Request<pb::StatRequest>,
+    ) -> Result<Response<pb::StatResponse>, Status> {
+        let with_sha256 = request.get_ref().with_sha256;
+        let call = match with_sha256 {
+            // To read a whole file takes as long as a download of it.
+            true => self.admit_stream(request).await?,
+            false => self.admit(request).await?,
+        };
+        let Call { hash, session, place: _place, message } = call;
+        let path = remote_path(&message.path)?;
+        let session = self.as_of(&hash, session, message.at, false).await?;
+        let refused = |error: ClientError| self.refused(&hash, &error);
+        let mut file = file(&path, session.stat(&path).await.map_err(refused)?);
+        if with_sha256 && file.kind() == pb::FileKind::File {
+            // As of a moment there is one version, and none can be named.
+            let version = Some(file.version).filter(|_| message.at.is_none());
+            let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(refused)?;
+            let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES).with_download_of(None);
+            let digest = PassingDigest::default();
+            while let Some(piece) = reader.next().await.map_err(refused)? {
+                digest.take(&piece);
+            }
+            file.sha256 = digest.so_far();
+        }
+        Ok(Response::new(pb::StatResponse { file: Some(file) }))
+    }
+
+    async fn make_directory(
+        &self,
+        request: Request<pb::MakeDirectoryRequest>,
+    ) -> Result<Response<pb::MakeDirectoryResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let made = session.mkdir(&path, message.parents).await;
+        made.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::MakeDirectoryResponse {}))
+    }
+
+    async fn make_symlink(
+        &self,
+        request: Request<pb::MakeSymlinkRequest>,
+    ) -> Result<Response<pb::MakeSymlinkResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let (path, target) = (remote_path(&message.path)?, message.target.as_bytes());
+        if target.is_empty() || target.len() > LINK_TARGET_BYTES_MAX || target.contains(&0) {
+            let text = "a symlink target must be 1 to 4,095 bytes and contain no NUL byte";
+            return Err(invalid("ARGUMENT_INVALID", text));
+        }
+        let made = session.symlink(&path, target).await;
+        made.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::MakeSymlinkResponse {}))
+    }
+
+    async fn r#move(
+        &self,
+        request: Request<pb::MoveRequest>,
+    ) -> Result<Response<pb::MoveResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
+        let guards = Guards { source: message.if_etag, target: message.if_target_etag };
+        let moved = session.rename_if(&from, &to, &guards).await;
+        let effects = moved.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::MoveResponse { access: access_effects(&effects) }))
+    }
+
+    async fn copy(
+        &self,
+        request: Request<pb::CopyRequest>,
+    ) -> Result<Response<pb::CopyResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
+        let guards = Guards { source: message.if_etag, target: message.if_target_etag };
+        let copied = session.copy_if(&from, &to, message.recursive, &guards, &Silent).await;
+        copied.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::CopyResponse {}))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveRequest>,
+    ) -> Result<Response<pb::RemoveResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let removed = match &message.if_etag {
+            Some(etag) => session.remove_if(&path, message.recursive, etag).await,
+            None => session.remove(&path, message.recursive).await,
+        };
+        removed.map_err(|error| match error {
+            ClientError::IsADirectory { .. } => {
+                let text = "the path is a directory; set `recursive` to remove it and its contents";
+                status(Code::FailedPrecondition, "IS_A_DIRECTORY", text, &[])
+            }
+            error => self.refused(&hash, &error),
+        })?;
+        Ok(Response::new(pb::RemoveResponse {}))
+    }
+
+    async fn restore(
+        &self,
+        request: Request<pb::RestoreRequest>,
+    ) -> Result<Response<pb::RestoreResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let refused = |error: ClientError| self.refused(&hash, &error);
+        if let Some(at) = &message.at {
+            if message.version > 0 || message.revision > 0 || !message.to.is_empty() {
+                let text =
+                    "`at` restores a directory in place and cannot be combined with other options";
+                return Err(invalid("ARGUMENT_INVALID", text));
+            }
+            let back = session
+                .restore_tree(&path, moment(at)?, SetBackMode::Apply, Arc::new(Silent))
+                .await;
+            let back = back.map_err(refused)?;
+            if let Some((_, error)) =
+                back.failures.iter().find(|(_, it)| it.is_verification_failure())
+            {
+                return Err(refusal(error));
+            }
+            let stat = session.stat(&path).await.map_err(refused)?;
+            return Ok(Response::new(pb::RestoreResponse {
+                file: Some(file(&path, stat)),
+                kept: back.failures.into_iter().map(|(path, _)| path).collect(),
+                revision_before: back.revision,
+                access: access_effects(&back.access),
+            }));
+        }
+        let which = match (message.version, message.revision) {
+            (0, 0) => Which::Last,
+            (version, 0) => Which::Version(version),
+            (0, revision) => Which::Revision(revision),
+            _ => {
+                return Err(invalid(
+                    "ARGUMENT_INVALID",
+                    "specify a version or a revision, not both",
+                ));
+            }
+        };
+        let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
+        // Undeleting never replaces an item that is created at the path meanwhile.
+        let is_undelete = matches!(which, Which::Last) && message.to.is_empty();
+        let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
+        let restored = session.restore_if(&path, which, &to, if_etag).await.map_err(refused)?;
+        let (file, access) = (Some(file(&to, restored.stat)), access_effects(&restored.access));
+        Ok(Response::new(pb::RestoreResponse { file, access, ..Default::default() }))
+    }
+
+    async fn list_trash(
+        &self,
+        request: Request<pb::ListTrashRequest>,
+    ) -> Result<Response<pb::ListTrashResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
+        let page = session.trash_page(&path, message.replaced, size, token).await;
+        let page = page.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::ListTrashResponse {
+            items: page.items.into_iter().map(trash_item).collect(),
+            next_page_token: page.next.unwrap_or_default(),
+        }))
+    }
+
+    async fn list_versions(
+        &self,
+        request: Request<pb::FilesServiceListVersionsRequest>,
+    ) -> Result<Response<pb::FilesServiceListVersionsResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let path = remote_path(&message.path)?;
+        let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
+        let page = session.versions_page(&path, size, token).await;
+        let page = page.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::FilesServiceListVersionsResponse {
+            versions: page.items.iter().map(version).collect(),
+            next_page_token: page.next.unwrap_or_default(),
+        }))
+    }
+
+    async fn find(
+        &self,
+        request: Request<pb::FindRequest>,
+    ) -> Result<Response<pb::FindResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let session = self.as_of(&hash, session, message.at, false).await?;
+        let path = remote_path(&message.path)?;
+        let wanted = Wanted::parse(message.matching)?;
+        let limit = usize::try_from(page_size(message.limit)).unwrap_or_default();
+        let token = page_token(&message.page_token);
+        let (files, next) = find(&session, &path, &wanted, limit, token).await?;
+        let complete = next.is_none();
+        let next_page_token = next.unwrap_or_default();
+        Ok(Response::new(pb::FindResponse { files, complete, next_page_token }))
+    }
+
+    async fn get_quota(
+        &self,
+        request: Request<pb::GetQuotaRequest>,
+    ) -> Result<Response<pb::GetQuotaResponse>, Status> {
+        let Call { hash, session, place: _place, .. } = self.admit(request).await?;
+        // How much somebody uses is nothing the cluster signs: it is a help, and no promise.
+        let usage = session.usage().await.map_err(|error| self.refused(&hash, &error))?;
+        let (used_bytes, limit_bytes) = (usage.used_bytes, usage.quota_bytes);
+        Ok(Response::new(pb::GetQuotaResponse { used_bytes, limit_bytes }))
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    /// Goal: a client that was too slow is told so, and may try again; only what is no message is malformed.
+    #[test]
+    fn a_stream_that_ends_early_is_told_why() {
+        let slow = status(Code::DeadlineExceeded, "TOO_SLOW", "silent", &[]);
+        for (broken, code, reason) in [
+            (slow, Code::DeadlineExceeded, "TOO_SLOW"),
+            (Status::internal("no protobuf"), Code::InvalidArgument, "STREAM_MALFORMED"),
+        ] {
+            let told = stream_fault(broken);
+            assert_eq!((told.code(), reason_of(&told).unwrap().code.as_str()), (code, reason));
+        }
+    }
+}

@@ -1,0 +1,315 @@
+//! Access lists, for users in gateway custody. Like all of the files API this turns messages into calls of the engine and
+//! back; who may do what is for the cluster to say.
+
+use coffer_client::{
+    AccessChange, AccessChanged, AccessGrant, ClientError, GroupChange, GroupItem, GroupMember,
+    Session, SharedItem,
+};
+use coffer_model::name::{RemotePath, UserName};
+use coffer_model::object::Role;
+use coffer_proto::v1 as pb;
+use coffer_proto::v1::permissions_service_server::PermissionsService;
+use coffer_service::grpc::status::status;
+use tonic::{Code, Request, Response, Status};
+
+use super::answers::{
+    invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name, verification_failures,
+};
+use super::paging::page_by_path;
+use super::{Call, Files, page_size};
+
+fn role(role: pb::AccessRole) -> Result<Role, Status> {
+    match role {
+        pb::AccessRole::Reader => Ok(Role::Reader),
+        pb::AccessRole::Writer => Ok(Role::Writer),
+        pb::AccessRole::Admin => Ok(Role::Admin),
+        pb::AccessRole::Unspecified => {
+            let text = "`role` must be reader, writer or admin";
+            Err(invalid("ARGUMENT_INVALID", text))
+        }
+    }
+}
+
+fn role_number(role: Role) -> i32 {
+    let role = match role {
+        Role::Reader => pb::AccessRole::Reader,
+        Role::Writer => pb::AccessRole::Writer,
+        Role::Admin => pb::AccessRole::Admin,
+    };
+    role.into()
+}
+
+fn grant(grant: AccessGrant) -> pb::AccessGrant {
+    pb::AccessGrant {
+        user: grant.user.to_string(),
+        role: role_number(grant.role),
+        until: grant.until.map(|until| timestamp_ms(until.unix_ms())),
+        through: grant.through.map(|path| path.exact()).unwrap_or_default(),
+        owner: grant.is_owner,
+        at_gateway: grant.at_gateway,
+        group: grant.is_group,
+    }
+}
+
+fn shared_item(item: SharedItem) -> pb::SharedItem {
+    pb::SharedItem {
+        path: item.path.exact(),
+        kind: kind(item.kind).into(),
+        owner: item.owner.to_string(),
+        role: role_number(item.role),
+        until: item.until.map(|until| timestamp_ms(until.unix_ms())),
+        since: Some(timestamp_ms(item.since.unix_ms())),
+        group: item.group.map(|group| group.to_string()).unwrap_or_default(),
+    }
+}
+
+fn members(members: Vec<GroupMember>) -> Vec<pb::GroupMember> {
+    let member = |GroupMember { user, is_admin: admin, at_gateway }| {
+        let user: UserName = user;
+        pb::GroupMember { user: user.to_string(), admin, at_gateway }
+    };
+    members.into_iter().map(member).collect()
+}
+
+/// The rules that make an access change invalid.
+const fn access_rule(change: &AccessChange) -> &'static str {
+    match change {
+        AccessChange::Give { .. } | AccessChange::Update { .. } => {
+            "`until` must be in the future, `user` must not be the owner, and `path` must be inside a home and keep an admin"
+        }
+        AccessChange::Take { .. } => {
+            "`user` must not be the owner, and `path` must be inside a home and keep an admin"
+        }
+        AccessChange::Restrict(_) => "`path` must be inside a home and keep an admin",
+    }
+}
+
+fn exact(paths: &[RemotePath]) -> Vec<String> {
+    paths.iter().map(RemotePath::exact).collect()
+}
+
+/// Reports what a tolerant session skipped during a change. A damaged share must not block a revocation, nor go unreported.
+fn require_verified(session: &Session) -> Result<(), Status> {
+    if !session.skipped().iter().any(ClientError::is_verification_failure) {
+        return Ok(());
+    }
+    let text = "the change was applied, but some shares failed verification and were skipped";
+    Err(status(Code::DataLoss, "DATA_TAMPERED", text, &[("applied", "true".to_owned())]))
+}
+
+impl Files {
+    /// Who has access to a path.
+    async fn access_to<M>(
+        &self,
+        call: &Call<M>,
+        path: &RemotePath,
+    ) -> Result<Vec<pb::AccessGrant>, Status> {
+        let list = call.session.access(path).await;
+        let list = list.map_err(|error| self.refused(&call.hash, &error))?;
+        Ok(list.into_iter().map(grant).collect())
+    }
+
+    /// Changes a group, and returns its members and the access that a removed user keeps.
+    async fn change_group<M>(
+        &self,
+        call: &Call<M>,
+        group: &str,
+        change: &GroupChange,
+    ) -> Result<(Vec<pb::GroupMember>, Vec<pb::SharedItem>), Status> {
+        let group = user_name(group)?;
+        // An unknown group has its own reason.
+        self.members_of(call, &group).await?;
+        let session = call.session.tolerant();
+        let changed = session.change_group(&group, change).await;
+        let rule = "`user` must not be a group or the group's last admin; add another admin first";
+        let remaining = changed.map_err(|error| self.rejected_by(&call.hash, &error, rule))?;
+        require_verified(&session)?;
+        Ok((self.members_of(call, &group).await?, remaining.into_iter().map(shared_item).collect()))
+    }
+
+    async fn members_of<M>(
+        &self,
+        call: &Call<M>,
+        group: &UserName,
+    ) -> Result<Vec<pb::GroupMember>, Status> {
+        let found = call.session.group_members(group).await.map_err(|error| match error {
+            ClientError::NotFound { .. } => ClientError::UnknownUser { name: group.to_string() },
+            error => error,
+        });
+        Ok(members(found.map_err(|error| self.refused(&call.hash, &error))?))
+    }
+
+    /// Changes an access list, and says who has access then.
+    async fn change_access<M>(
+        &self,
+        call: &Call<M>,
+        path: &str,
+        change: &AccessChange,
+    ) -> Result<(Vec<pb::AccessGrant>, AccessChanged), Status> {
+        let path = remote_path(path)?;
+        let session = call.session.tolerant();
+        let changed = session.change_access(&path, change).await;
+        let changed =
+            changed.map_err(|error| self.rejected_by(&call.hash, &error, access_rule(change)))?;
+        require_verified(&session)?;
+        match self.access_to(call, &path).await {
+            // The change succeeded and revoked the caller's own access.
+            Err(status) if status.code() == Code::PermissionDenied => Ok((Vec::new(), changed)),
+            access => Ok((access?, changed)),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl PermissionsService for Files {
+    async fn rotate_keys(
+        &self,
+        request: Request<pb::RotateKeysRequest>,
+    ) -> Result<Response<pb::RotateKeysResponse>, Status> {
+        let call = self.admit(request).await?;
+        let session = call.session.tolerant();
+        let rotation = session.rotate_keys(&remote_path(&call.message.path)?).await;
+        let rotation = rotation.map_err(|error| self.refused(&call.hash, &error))?;
+        require_verified(&session)?;
+        let (rotated, skipped) = (exact(&rotation.rotated), exact(&rotation.skipped));
+        Ok(Response::new(pb::RotateKeysResponse { rotated, skipped }))
+    }
+
+    async fn share(
+        &self,
+        request: Request<pb::ShareRequest>,
+    ) -> Result<Response<pb::ShareResponse>, Status> {
+        let call = self.admit(request).await?;
+        let message = &call.message;
+        let user = user_name(&message.user)?;
+        let until = message.until.as_ref().map(|until| log_time("until", until)).transpose()?;
+        let change = if message.keep {
+            let role = (message.role != 0).then(|| role(message.role())).transpose()?;
+            AccessChange::Update { user, role, until }
+        } else {
+            AccessChange::Give { user, role: role(message.role())?, until }
+        };
+        let (access, changed) = self.change_access(&call, &message.path, &change).await?;
+        Ok(Response::new(pb::ShareResponse {
+            access,
+            previous: changed.previous.map(grant),
+            path_clashes: exact(&changed.clashes),
+        }))
+    }
+
+    async fn unshare(
+        &self,
+        request: Request<pb::UnshareRequest>,
+    ) -> Result<Response<pb::UnshareResponse>, Status> {
+        let call = self.admit(request).await?;
+        let change = AccessChange::Take { user: user_name(&call.message.user)? };
+        let (access, changed) = self.change_access(&call, &call.message.path, &change).await?;
+        Ok(Response::new(pb::UnshareResponse { access, orphaned: changed.is_orphaned }))
+    }
+
+    async fn restrict(
+        &self,
+        request: Request<pb::RestrictRequest>,
+    ) -> Result<Response<pb::RestrictResponse>, Status> {
+        let call = self.admit(request).await?;
+        let change = AccessChange::Restrict(call.message.restricted);
+        let (access, _) = self.change_access(&call, &call.message.path, &change).await?;
+        Ok(Response::new(pb::RestrictResponse { access }))
+    }
+
+    async fn get_access(
+        &self,
+        request: Request<pb::GetAccessRequest>,
+    ) -> Result<Response<pb::GetAccessResponse>, Status> {
+        let call = self.admit(request).await?;
+        let path = remote_path(&call.message.path)?;
+        let access = self.access_to(&call, &path).await?;
+        Ok(Response::new(pb::GetAccessResponse { access }))
+    }
+
+    async fn list_shared(
+        &self,
+        request: Request<pb::ListSharedRequest>,
+    ) -> Result<Response<pb::ListSharedResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let session = session.tolerant();
+        let items = match &message.user[..] {
+            "" => session.shared().await,
+            user => session.shared_with(&user_name(user)?).await,
+        };
+        let items = items.map_err(|error| self.refused(&hash, &error))?;
+        let (items, next_page_token) = page_by_path(
+            items,
+            |item| &item.path,
+            page_size(message.page_size),
+            &message.page_token,
+        )?;
+        let items = items.into_iter().map(shared_item).collect();
+        Ok(Response::new(pb::ListSharedResponse {
+            items,
+            next_page_token,
+            verification_failures: verification_failures(&session),
+        }))
+    }
+
+    async fn create_group(
+        &self,
+        request: Request<pb::CreateGroupRequest>,
+    ) -> Result<Response<pb::CreateGroupResponse>, Status> {
+        let call = self.admit(request).await?;
+        let (name, invite) = (user_name(&call.message.name)?, invite_of(&call.message.invite)?);
+        let made = call.session.create_group(&name, invite).await;
+        made.map_err(|error| self.refused(&call.hash, &error))?;
+        Ok(Response::new(pb::CreateGroupResponse { home: RemotePath::of_home(name).to_string() }))
+    }
+
+    async fn add_member(
+        &self,
+        request: Request<pb::AddMemberRequest>,
+    ) -> Result<Response<pb::AddMemberResponse>, Status> {
+        let call = self.admit(request).await?;
+        let message = &call.message;
+        let change = GroupChange::Add { user: user_name(&message.user)?, is_admin: message.admin };
+        let (members, _) = self.change_group(&call, &message.group, &change).await?;
+        Ok(Response::new(pb::AddMemberResponse { members }))
+    }
+
+    async fn remove_member(
+        &self,
+        request: Request<pb::RemoveMemberRequest>,
+    ) -> Result<Response<pb::RemoveMemberResponse>, Status> {
+        let call = self.admit(request).await?;
+        let change = GroupChange::Remove { user: user_name(&call.message.user)? };
+        let (members, remaining_access) =
+            self.change_group(&call, &call.message.group, &change).await?;
+        Ok(Response::new(pb::RemoveMemberResponse { members, remaining_access }))
+    }
+
+    async fn list_members(
+        &self,
+        request: Request<pb::ListMembersRequest>,
+    ) -> Result<Response<pb::ListMembersResponse>, Status> {
+        let call = self.admit(request).await?;
+        let members = self.members_of(&call, &user_name(&call.message.group)?).await?;
+        Ok(Response::new(pb::ListMembersResponse { members }))
+    }
+
+    async fn list_groups(
+        &self,
+        request: Request<pb::ListGroupsRequest>,
+    ) -> Result<Response<pb::ListGroupsResponse>, Status> {
+        let call = self.admit(request).await?;
+        let session = call.session.tolerant();
+        let groups = session.groups().await;
+        let groups = groups.map_err(|error| self.refused(&call.hash, &error))?;
+        let group = |GroupItem { name, is_admin: admin }| {
+            let name: UserName = name;
+            pb::Group { name: name.to_string(), admin }
+        };
+        let groups = groups.into_iter().map(group).collect();
+        Ok(Response::new(pb::ListGroupsResponse {
+            groups,
+            verification_failures: verification_failures(&session),
+        }))
+    }
+}
