@@ -71,7 +71,7 @@ async fn a_download_goes_on_where_it_was() {
     *world.cluster.before_get.lock().unwrap() = None;
     let before = world.cluster.calls("get_chunk");
     get().await.unwrap();
-    assert!(world.cluster.calls("get_chunk") - before < slots, "some were there");
+    assert!(world.cluster.calls("get_chunk") - before < slots as u64, "some were there");
     assert!(fs::read(dir.join("film")).unwrap() == content);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 }
