@@ -18,7 +18,7 @@ INVOCATION = re.compile(
     r"(?:^|[$|;&(] *|-- |\b[A-Z_]+=\S+ +|(?:bin|debug|release|dist)/)coffer +([^|;&()#<>\n]*)", re.MULTILINE
 )
 FLAG = re.compile(r"--[a-z][a-z0-9-]*|-[a-zA-Z]")
-# Names that belong to other software. In inline code, they look like ours.
+# Inline code that only looks like our names: those of other software, and the subject of an audit event.
 FOREIGN = {
     "--enable-ssl-passthrough",
     "--no-default-features",
@@ -30,6 +30,7 @@ FOREIGN = {
     "OTEL_RESOURCE_ATTRIBUTES",
     "OTEL_TRACES_SAMPLER",
     "du",
+    "user alice",
 }
 SHELL_LANGUAGES = {"sh", "bash", "console", "ini", "text", ""}
 
@@ -216,7 +217,7 @@ class Checker:
     def span(self, span: str) -> Iterator[str]:
         yield from self.shell(span)
         first, _, rest = span.partition(" ")
-        if first in FOREIGN:
+        if FOREIGN & {first, span}:
             return
         command = self.command_line.root.subcommands.get(first)
         if command and (rest.startswith("-") or command.subcommands and " " not in rest):
