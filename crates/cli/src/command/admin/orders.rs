@@ -2,6 +2,7 @@
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
+use coffer_client::ClientError;
 use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::name::UserName;
 use coffer_model::order::Decision;
@@ -162,7 +163,9 @@ pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(Stri
 }
 
 pub(crate) fn milliseconds(text: &str) -> Result<u64> {
-    Ok(u64::try_from(units::duration(text)?.as_millis())?)
+    let duration =
+        units::duration(text).map_err(|error| ClientError::Invalid { what: error.to_string() })?;
+    Ok(u64::try_from(duration.as_millis())?)
 }
 
 fn quota(text: &str) -> Result<Option<u64>> {
