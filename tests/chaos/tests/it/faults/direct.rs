@@ -60,7 +60,7 @@ fn calls(ways: &Value, which: &str) -> u64 {
     ways[which]["calls"].as_u64().unwrap()
 }
 
-/// Proves S53 of docs/semantics.md.
+/// Proves S68 of docs/semantics.md.
 ///
 /// Goal: chunks go to the nodes by themselves, the gateway carries none; where nodes are out of reach everything
 /// goes on through it, without an error. Method: what the processes count, and every byte compared.
@@ -109,7 +109,7 @@ fn chunks_go_straight_to_the_nodes_and_through_the_gateway_where_they_cannot() {
     assert!(calls(&got, "gateway") > 0 && gateway_calls(&cluster) > 0);
 }
 
-/// Proves S53 of docs/semantics.md.
+/// Proves S68 of docs/semantics.md.
 ///
 /// Goal: the direct way is cut in the middle of a put, and in the middle of a get, and nobody notices. Method:
 /// nodes are started again without the door of clients while a client that uses it is held.
@@ -178,7 +178,7 @@ fn shut_for_clients(cluster: &Cluster, node: &str) {
     cluster.start_process(node, coffer_chaos::Build::This).unwrap();
 }
 
-/// Proves S53 of docs/semantics.md.
+/// Proves S68 of docs/semantics.md.
 ///
 /// Goal: a node that stops answering holds up a get for a bounded time, and it ends well. Method: one of three
 /// is stopped while a client that has found all of them reads.
