@@ -97,6 +97,14 @@ impl Send {
                  hide this warning",
                 path.display()
             ));
+        } else if let [path] = &paths[..]
+            && path.is_relative()
+            && path.parent().is_some_and(std::path::Path::is_dir)
+        {
+            output::remark(&format!(
+                "warning: sending as text, because the file '{}' does not exist",
+                path.display()
+            ));
         }
         Ok(Vec::new())
     }

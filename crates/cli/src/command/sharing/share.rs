@@ -1,5 +1,7 @@
 //! `coffer share`
 
+use std::collections::BTreeSet;
+
 use anyhow::Result;
 use coffer_client::{AccessChange, AccessChanged, AccessGrant, Session};
 use coffer_model::name::RemotePath;
@@ -86,8 +88,8 @@ impl Share {
         } else if let Some(grant) = grant {
             self.report(&path, grant, &changed);
         } else {
-            let users: Vec<&str> = list.iter().map(|grant| grant.user.as_str()).collect();
-            output::line(&format!("{path}: access for {}", users.join(", ")));
+            let users: BTreeSet<&str> = list.iter().map(|grant| grant.user.as_str()).collect();
+            output::line(&format!("{path}: access for {}", Vec::from_iter(users).join(", ")));
         }
         Ok(())
     }

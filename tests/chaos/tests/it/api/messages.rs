@@ -36,6 +36,7 @@ fn the_cli_and_the_api_have_the_same_effects() {
 
         alice("send bob a.jpg b.jpg", 0);
         alice("send nobody a.jpg b.jpg", 3);
+        assert!(alice("send nobody album/typo.jpg", 3).contains("sending as text"));
         alice("send bob a.jpg album", 11);
         assert!(alice("send bob album", 0).contains("is also a directory"));
         alice("send bob --file album", 0);
