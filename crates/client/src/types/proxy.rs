@@ -37,7 +37,7 @@ mod tests {
             ))
         };
         assert!(page("413 Payload Too Large").contains("`client_max_body_size 0;`"));
-        assert!(page("502 Bad Gateway").contains("with 502 Bad Gateway: its log"));
+        assert!(page("502 Bad Gateway").contains("with 502 Bad Gateway: check the proxy's log"));
         assert!(explained("received fatal alert: ProtocolVersion".to_owned()).contains("TLS 1.3"));
         let other = "received message with invalid compression flag: 7".to_owned();
         assert_eq!(explained(other.clone()), other);

@@ -119,9 +119,7 @@ fn checks(facts: &Facts) -> Vec<Check> {
         ("metadata members", |_, status| {
             unless(health::members(status), format!("{} reachable", status.members.len()))
         }),
-        ("all members are up to date", |_, status| {
-            unless(health::lag(status), "all members keep up")
-        }),
+        ("replication", |_, status| unless(health::lag(status), "all members are up to date")),
         ("storage nodes", |_, status| {
             let (all, unheard) = (status.nodes.len(), health::unheard(status).len());
             let well = match unheard {
