@@ -56,10 +56,10 @@ async fn a_download_goes_on_where_it_was() {
         let options = GetOptions::standard();
         world.session.get_file(&from, &dir.join("film"), &options, &Silent).await
     };
-    let mut calls = 0;
+    let cluster = Arc::clone(&world.cluster);
     *world.cluster.before_get.lock().unwrap() = Some(Box::new(move || {
-        calls += 1;
-        (calls > SLOTS_AHEAD).then(|| tonic::Status::unavailable("gone"))
+        (cluster.calls("get_chunk") >= SLOTS_AHEAD as u64)
+            .then(|| tonic::Status::unavailable("gone"))
     }));
     get().await.unwrap_err();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
