@@ -10,12 +10,12 @@ use coffer_model::id::ClusterId;
 use coffer_model::name::UserName;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use opaque_ke::keypair::PublicKey;
-use opaque_ke::rand::rngs::OsRng;
 use opaque_ke::{
     CipherSuite, CredentialFinalization, CredentialRequest, Identifiers, RegistrationRequest,
     RegistrationUpload, Ristretto255, ServerLogin, ServerLoginParameters, ServerRegistration,
     ServerSetup, TripleDh,
 };
+use rand_v8::rngs::OsRng;
 use zeroize::Zeroizing;
 
 /// OPAQUE's context string.
