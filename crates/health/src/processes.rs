@@ -2,10 +2,11 @@
 //! say. (For their volumes see [`super::room`].)
 
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
+use coffer_model::time::utc_text;
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
 use coffer_service::grpc::channel::host_of;
 
-use super::{Finding, Level, listed, output};
+use super::{Finding, Level, listed};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -26,30 +27,37 @@ const RENEWING_MS: u64 = 60_000;
 const PRESSING_PART: u64 = 4;
 
 /// A clock that is off by more than this is named.
-pub(crate) const CLOCKS_DIFFER_MS: u64 = 60_000;
+pub const CLOCKS_DIFFER_MS: u64 = 60_000;
 
 /// What a process does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
+    /// The metadata leader.
     Leader,
+    /// Another metadata member.
     Member,
+    /// A storage node.
     Node,
+    /// A gateway.
     Gateway,
 }
 
 /// A process that has told how it does.
 #[derive(Clone, Debug)]
-pub(crate) struct Process {
-    pub(crate) role: Role,
+pub struct Process {
+    /// What it does.
+    pub role: Role,
     /// What to call it in a sentence.
-    pub(crate) name: String,
+    pub name: String,
     /// `host:port`; empty where it is not known.
-    pub(crate) address: String,
-    pub(crate) status: ProcessStatus,
+    pub address: String,
+    /// What it reported.
+    pub status: ProcessStatus,
 }
 
 impl Process {
-    pub(crate) fn new(role: Role, address: &str, id: &str, status: ProcessStatus) -> Self {
+    /// Names a process by its address, or else by its ID.
+    pub fn new(role: Role, address: &str, id: &str, status: ProcessStatus) -> Self {
         let what = match role {
             Role::Leader | Role::Member => "metadata member",
             Role::Node => "storage node",
@@ -66,7 +74,7 @@ impl Process {
 }
 
 /// All processes that have told how they do.
-pub(crate) fn processes(status: &GetStatusResponse) -> Vec<Process> {
+pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
     let members = status.members.iter().filter_map(|member| {
         let role = if member.leader { Role::Leader } else { Role::Member };
         Some(Process::new(role, &member.address, &member.id, member.process?))
@@ -83,7 +91,7 @@ pub(crate) fn processes(status: &GetStatusResponse) -> Vec<Process> {
 
 /// What time it is by the clocks of the cluster, in ms since the Unix epoch. Servers that do not tell what their
 /// clocks say tell log time, which is never ahead of them for long.
-pub(crate) fn clock(status: &GetStatusResponse) -> u64 {
+pub fn clock(status: &GetStatusResponse) -> u64 {
     match status.clock_ms {
         0 => status.log_time_ms,
         leader => leader.saturating_add_signed(middle_offset_ms(&processes(status))),
@@ -91,7 +99,7 @@ pub(crate) fn clock(status: &GetStatusResponse) -> u64 {
 }
 
 /// Whose certificates end soon, or have ended. Those of one day are one matter.
-pub(crate) fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
+pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
     struct Ending {
         end_ms: u64,
         level: Level,
@@ -122,7 +130,7 @@ pub(crate) fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
         let what = format!(
             "the certificate of {} {when} ({}); a server cannot connect to the cluster without a valid certificate",
             listed(&names),
-            output::log_time_text(end_ms)
+            utc_text(i64::try_from(end_ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
         );
         let fix = if is_renewed {
             "automatic renewal failed; check the logs of the server and of the authority or cert-manager"
@@ -153,7 +161,7 @@ fn ending_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
 }
 
 /// Whose clocks are not those of the others. Processes of one machine have one clock.
-pub(crate) fn clocks(processes: &[Process]) -> Vec<Finding> {
+pub fn clocks(processes: &[Process]) -> Vec<Finding> {
     let middle_ms = middle_offset_ms(processes);
     let mut wrong: Vec<(&str, i64, Vec<String>)> = Vec::new();
     for process in processes {
@@ -179,7 +187,7 @@ pub(crate) fn clocks(processes: &[Process]) -> Vec<Finding> {
 }
 
 /// A clock that is off by so much.
-pub(crate) fn clock_finding(what: String, ahead_ms: i64) -> Finding {
+pub fn clock_finding(what: String, ahead_ms: i64) -> Finding {
     let is_shut_out = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
     let level = if is_shut_out { Level::Problem } else { Level::Warning };
     Finding {
@@ -189,7 +197,8 @@ pub(crate) fn clock_finding(what: String, ahead_ms: i64) -> Finding {
     }
 }
 
-pub(crate) fn ahead_text(ahead_ms: i64) -> String {
+/// A clock offset in words.
+pub fn ahead_text(ahead_ms: i64) -> String {
     let direction = if ahead_ms > 0 { "ahead of" } else { "behind" };
     format!("{} {direction}", span_text(ahead_ms.unsigned_abs()))
 }
@@ -217,7 +226,7 @@ fn middle_offset_ms(processes: &[Process]) -> i64 {
 }
 
 /// A span of time to the precision that matters.
-pub(crate) fn span_text(ms: u64) -> String {
+pub fn span_text(ms: u64) -> String {
     let rounded = |unit_ms: u64| ms.saturating_add(unit_ms / 2) / unit_ms;
     match ms {
         0..120_000 => format!("{} s", rounded(1000)),

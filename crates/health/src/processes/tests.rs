@@ -1,5 +1,6 @@
 use super::*;
-use crate::health::tests::{NOW, check, process, well_and_telling};
+use crate::samples::{NOW, process, well_and_telling};
+use crate::tests::check;
 
 /// Goal: a certificate is warned of in time, one that is automatic renewal failed only once it should have been, and one
 /// that does not tell its end never. Method: life and what is left, in days.

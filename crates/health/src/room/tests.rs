@@ -1,5 +1,6 @@
 use super::*;
-use crate::health::tests::{check, process, well, well_and_telling};
+use crate::samples::{process, well, well_and_telling};
+use crate::tests::check;
 
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;

@@ -1,6 +1,7 @@
 use super::*;
-use crate::health::Level;
-use crate::health::tests::{check, well};
+use crate::Level;
+use crate::samples::well;
+use crate::tests::check;
 
 /// Goal: copies that no node can give are not said to come by themselves. Method: which nodes lack chunks, and which are
 /// not there.

@@ -1,10 +1,10 @@
 //! How much room is left: on the volumes of all processes, and for chunks.
 
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
+use coffer_service::config::units::size_text;
 
 use super::processes::span_text;
 use super::{Finding, Level, Process, Role, listed, percent};
-use crate::ui::output::size_text;
 
 /// Less free room than this part of a volume, in percent, is warned of.
 const LOW_PERCENT: u64 = 15;
@@ -21,15 +21,16 @@ const CAPACITY_NOT_SET: u64 = 1 << 40;
 
 /// Room for chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Room {
+pub struct Room {
     /// All that can be held, with what is there.
-    pub(crate) bytes: u64,
-    pub(crate) free_bytes: u64,
+    pub bytes: u64,
+    /// What is free.
+    pub free_bytes: u64,
 }
 
 /// The room of a storage node: what it was told to offer, or what its volume can hold, if that is less. None if
 /// neither is known.
-pub(crate) fn room_of_node(node: &NodeStatus) -> Option<Room> {
+pub fn room_of_node(node: &NodeStatus) -> Option<Room> {
     let NodeStatus { capacity_bytes, used_bytes, process, .. } = node;
     let volume = process.filter(|process| process.volume_size_bytes > 0);
     let on_volume = volume.map(|volume| volume.volume_free_bytes);
@@ -40,7 +41,7 @@ pub(crate) fn room_of_node(node: &NodeStatus) -> Option<Room> {
 }
 
 /// The room of all storage nodes together, and how many of them it is known of.
-pub(crate) fn room_of_all(status: &GetStatusResponse) -> (Room, usize) {
+pub fn room_of_all(status: &GetStatusResponse) -> (Room, usize) {
     let rooms: Vec<Room> = status.nodes.iter().filter_map(room_of_node).collect();
     let sum = |of: fn(&Room) -> u64| rooms.iter().map(of).fold(0, u64::saturating_add);
     (Room { bytes: sum(|it| it.bytes), free_bytes: sum(|it| it.free_bytes) }, rooms.len())
@@ -48,7 +49,7 @@ pub(crate) fn room_of_all(status: &GetStatusResponse) -> (Room, usize) {
 
 /// Which volumes are nearly full. Processes of one machine whose volumes are of one size have the same one, as far
 /// as can be told, and are named together.
-pub(crate) fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
+pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
     let mut low: Vec<(Level, Vec<&Process>)> = Vec::new();
     for process in processes {
         let (size, free) = (process.status.volume_size_bytes, process.status.volume_free_bytes);
@@ -107,7 +108,7 @@ fn volume_level(size: u64, free: u64) -> Option<Level> {
 }
 
 /// Which storage nodes have nearly used up what they were told to offer, while there is more on their volumes.
-pub(crate) fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     for node in &status.nodes {
         let NodeStatus { id, capacity_bytes, used_bytes, process, .. } = node;
@@ -134,7 +135,7 @@ pub(crate) fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
 }
 
 /// What gives a storage node room again.
-pub(crate) fn way_to_room(retention_ms: u64) -> String {
+pub fn way_to_room(retention_ms: u64) -> String {
     format!("enlarge its volume, or {}", ways_without_volume(retention_ms))
 }
 

@@ -13,7 +13,7 @@ const REPORTED_EVERY_MS: u64 = 3000;
 const REPORTED_WITHIN_MS: u64 = 4000;
 
 /// Which copies are not there.
-pub(crate) fn copies(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     let fix = match source(status) {
         Source::Others => "repair is automatic; follow it with `coffer repair status`",
         Source::Silent => {
@@ -73,9 +73,11 @@ fn source(status: &GetStatusResponse) -> Source {
 
 /// How fast a node gets what it lacks, from two looks at it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pace {
-    pub(crate) chunks_per_second: u64,
-    pub(crate) seconds_left: u64,
+pub struct Pace {
+    /// The rate.
+    pub chunks_per_second: u64,
+    /// The time left at that rate.
+    pub seconds_left: u64,
 }
 
 /// How many chunks came between two looks.
@@ -97,19 +99,20 @@ fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Pace> 
 
 /// What is known of the pace of all nodes, look by look. Nodes tell the leader only now and then what they have got, so
 /// two looks in a row may see the same while everything moves.
-pub(crate) struct Progress {
+pub struct Progress {
     first: Vec<NodeStatus>,
     /// As of the first look that saw a node move.
     paces: BTreeMap<String, Pace>,
 }
 
 impl Progress {
-    pub(crate) fn new(first: &GetStatusResponse) -> Self {
+    /// Starts from the first status.
+    pub fn new(first: &GetStatusResponse) -> Self {
         Self { first: first.nodes.clone(), paces: BTreeMap::new() }
     }
 
     /// Whether another look, `elapsed_ms` after the first, can tell more than this latest one.
-    pub(crate) fn is_worth_a_look(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
+    pub fn is_worth_a_look(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
         let is_open = |node: &NodeStatus| {
             node.missing_chunks > 0 && node.reachable && !self.paces.contains_key(&node.id)
         };
@@ -117,7 +120,7 @@ impl Progress {
     }
 
     /// Takes in what was seen `elapsed_ms` after the first look.
-    pub(crate) fn see(&mut self, now: &GetStatusResponse, elapsed_ms: u64) {
+    pub fn see(&mut self, now: &GetStatusResponse, elapsed_ms: u64) {
         for node in &now.nodes {
             let Some(before) = self.first.iter().find(|before| before.id == node.id) else {
                 continue;
@@ -131,7 +134,7 @@ impl Progress {
     }
 
     /// The pace of a node; none if nothing moved there.
-    pub(crate) fn pace(&self, node: &NodeStatus) -> Option<Pace> {
+    pub fn pace(&self, node: &NodeStatus) -> Option<Pace> {
         self.paces.get(&node.id).copied()
     }
 }

@@ -1,22 +1,23 @@
 //! What a cluster's status means: what is wrong, what soon will be, and what is in progress. Values to values;
-//! `status` and `doctor` show it.
+//! `coffer status`, `coffer doctor` and `GetHealth` show it.
 //!
 //! A server that does not fill in a field leaves it zero. Zero is then taken for "not told", never for a fault.
 
-use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus};
-
-use crate::ui::output;
+use coffer_proto::v1::{
+    GetHealthResponse, GetStatusResponse, HealthIssue, MemberStatus, NodeStatus,
+};
 
 mod copies;
 mod processes;
 mod room;
+pub mod samples;
 
-pub(crate) use copies::{Pace, Progress, copies};
-pub(crate) use processes::{
+pub use copies::{Pace, Progress, copies};
+pub use processes::{
     CLOCKS_DIFFER_MS, Process, Role, ahead_text, certificates, clock, clock_finding, clocks,
     processes, span_text,
 };
-pub(crate) use room::{Room, capacities, room_of_all, room_of_node, volumes, way_to_room};
+pub use room::{Room, capacities, room_of_all, room_of_node, volumes, way_to_room};
 
 /// A member that lacks more log entries than this does not keep up.
 const BEHIND_MAX: u64 = 10_000;
@@ -27,7 +28,7 @@ const NAMES_MAX: usize = 4;
 
 /// How soon something is to be done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Level {
+pub enum Level {
     /// All works, and will not if nobody does anything.
     Warning,
     /// Something does not work, or is about to stop.
@@ -36,25 +37,29 @@ pub(crate) enum Level {
 
 /// Something a person has to know, and what to do about it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Finding {
-    pub(crate) level: Level,
-    pub(crate) what: String,
-    pub(crate) fix: String,
+pub struct Finding {
+    /// How urgent it is.
+    pub level: Level,
+    /// The description.
+    pub what: String,
+    /// The remedy.
+    pub fix: String,
 }
 
 impl Finding {
-    pub(crate) fn problem(what: impl Into<String>, fix: impl Into<String>) -> Self {
+    /// A finding of the level [`Level::Problem`].
+    pub fn problem(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { level: Level::Problem, what: what.into(), fix: fix.into() }
     }
 }
 
 /// How many findings are of this level.
-pub(crate) fn count(findings: &[Finding], level: Level) -> usize {
+pub fn count(findings: &[Finding], level: Level) -> usize {
     findings.iter().filter(|finding| finding.level == level).count()
 }
 
 /// What is wrong with the metadata members.
-pub(crate) fn members(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     if !status.members.iter().any(|member| member.leader) {
         let fix = "restart metadata members until a majority is running";
@@ -73,7 +78,7 @@ pub(crate) fn members(status: &GetStatusResponse) -> Vec<Finding> {
 }
 
 /// Which members do not keep up.
-pub(crate) fn lag(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
     let slow = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
     let told = slow.map(|it| {
         let what = format!("metadata member {} is {} log entries behind", it.id, it.behind);
@@ -86,7 +91,7 @@ pub(crate) fn lag(status: &GetStatusResponse) -> Vec<Finding> {
 }
 
 /// Which nodes do not serve.
-pub(crate) fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     let here = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
     if here < WRITE_QUORUM {
@@ -141,7 +146,7 @@ fn way_out(fault: &str, retention_ms: u64) -> String {
 
 /// Storage nodes that the leader has not heard since it began to lead. It takes each for reachable for the first
 /// seconds, and tells nothing else of it.
-pub(crate) fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
+pub fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
     // Where no process tells how it does, the servers are of a release in which none does.
     let do_they_tell = status.members.iter().any(|member| member.process.is_some());
     let told_nothing = |node: &&NodeStatus| {
@@ -155,7 +160,7 @@ pub(crate) fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
 }
 
 /// Everything that is wrong or soon will be, the worst first.
-pub(crate) fn findings(status: &GetStatusResponse) -> Vec<Finding> {
+pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
     let processes = processes(status);
     let mut found = [
         members(status),
@@ -174,17 +179,25 @@ pub(crate) fn findings(status: &GetStatusResponse) -> Vec<Finding> {
 
 /// How far the layout in force has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Layout {
+pub enum Layout {
     /// The servers do not tell.
     Unknown,
     /// Every node that has a share has proven it.
-    Proven { nodes: usize },
+    Proven {
+        /// Nodes with a share.
+        nodes: usize,
+    },
     /// Some have not yet.
-    Moving { proven: usize, nodes: usize },
+    Moving {
+        /// Nodes that have.
+        proven: usize,
+        /// Nodes with a share.
+        nodes: usize,
+    },
 }
 
 /// Whether every node has proven its share of the layout in force.
-pub(crate) fn layout(status: &GetStatusResponse) -> Layout {
+pub fn layout(status: &GetStatusResponse) -> Layout {
     let share: Vec<_> = status.nodes.iter().filter(|node| node.in_layout).collect();
     let proven = share.iter().filter(|node| has_proven(status, node)).count();
     let told = status.nodes.iter().any(|node| node.proven_layout > 0);
@@ -196,12 +209,13 @@ pub(crate) fn layout(status: &GetStatusResponse) -> Layout {
     }
 }
 
-pub(crate) fn has_proven(status: &GetStatusResponse, node: &NodeStatus) -> bool {
+/// Whether a node has verified its share of the current layout.
+pub fn has_proven(status: &GetStatusResponse, node: &NodeStatus) -> bool {
     node.proven_layout >= status.layout_version
 }
 
 /// One sentence for all of it. Green only when nothing is missing and every node has proven its share.
-pub(crate) fn headline(status: &GetStatusResponse) -> String {
+pub fn headline(status: &GetStatusResponse) -> String {
     let findings = findings(status);
     let (problems, warnings) = (count(&findings, Level::Problem), count(&findings, Level::Warning));
     if problems > 0 {
@@ -225,8 +239,25 @@ pub(crate) fn headline(status: &GetStatusResponse) -> String {
     }
 }
 
+/// The status with its interpretation, for the API.
+pub fn report(status: GetStatusResponse) -> GetHealthResponse {
+    let issue = |Finding { level, what, fix }| HealthIssue {
+        level: if level == Level::Problem { "problem" } else { "warning" }.to_owned(),
+        description: what,
+        remedy: fix,
+    };
+    let (space, _) = room_of_all(&status);
+    GetHealthResponse {
+        headline: headline(&status),
+        issues: findings(&status).into_iter().map(issue).collect(),
+        capacity_bytes: space.bytes,
+        free_bytes: space.free_bytes,
+        status: Some(status),
+    }
+}
+
 /// The number of problems and warnings, in words; none of either is left out.
-pub(crate) fn counted(problems: usize, warnings: usize) -> String {
+pub fn counted(problems: usize, warnings: usize) -> String {
     let text = |count: usize, what: &str| match count {
         0 => None,
         1 => Some(format!("1 {what}")),
@@ -237,7 +268,7 @@ pub(crate) fn counted(problems: usize, warnings: usize) -> String {
 }
 
 /// Whole percent; none of nothing.
-pub(crate) fn percent(part: u64, whole: u64) -> Option<u64> {
+pub fn percent(part: u64, whole: u64) -> Option<u64> {
     part.saturating_mul(100).checked_div(whole)
 }
 
@@ -252,4 +283,4 @@ fn listed(names: &[String]) -> String {
 }
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
