@@ -121,6 +121,36 @@ verb, (changed,) = d.decode(raw(VECTORS["ops.md", "op: revoke"]), d.op)
 found = (verb, changed.leaf.members, changed.leaf.keys)
 check("revoke", found, ("revoke", d.H("coffer/v1/payload", revoked), access[0].keys))
 
+# Retention: a step is an age and then an interval, and the ops name the home.
+HOUR_MS, DAY_MS = 3_600_000, 86_400_000
+DAILY_FOR_A_YEAR, WEEKLY_FOREVER = (365 * DAY_MS, DAY_MS), (2**64 - 1, 7 * DAY_MS)
+steps = lambda rule: [(step.age_ms, step.every_ms) for step in rule]
+
+
+def variant(page, name, number, read, skip=0):
+    """The fields of a choice that begins `skip` bytes into a vector and fills the rest of it."""
+    data = raw(VECTORS[page, name])[skip:]
+    check(name, data[0], number)
+    return d.decode(data[1:], read)
+
+
+home = d.decode(raw(VECTORS["ops.md", "op: register"]), d.op)[1][1].key
+found = variant("ops.md", "op: set retention", 22, d.SET_RETENTION)
+check("set retention", (found.directory, steps(found.rule)), (home, [DAILY_FOR_A_YEAR, WEEKLY_FOREVER]))
+found = variant("ops.md", "op: request purge", 23, d.REQUEST_PURGE)
+check("its target", (found.target.directory, found.target.tag is not None), (home, True))
+check("its parts", (found.trash, found.versions), (True, False))
+found = variant("ops.md", "op: cancel purge", 24, d.PURGE_TARGET)
+check("cancel purge", (found.directory, found.tag), (home, None))
+check("purge hold", variant("orders.md", "order: purge hold", 4, d.R.u64, skip=8), HOUR_MS)
+found = variant("orders.md", "order: default rule", 5, d.opt(d.RULE), skip=8)
+check("default rule", steps(found), [DAILY_FOR_A_YEAR])
+OP_PLACE = d.record("OpPlace", sequence=d.R.u64, number=d.R.u16)
+history_record = lambda reader: (d.R.u64, OP_PLACE, d.R.id)[reader.choice(3)](reader)
+variant("log.md", "system op: prune", 10, d.record("Prune", inode=d.R.id, records=d.many(history_record)))
+variant("log.md", "system op: collect", 11, d.R.id)
+variant("log.md", "system op: finish purge", 12, d.record("FinishPurge", home=d.R.id, request=OP_PLACE))
+
 # Signatures, all of them, and none under another domain.
 for (_, name), vector in VECTORS.items():
     if "signed_bytes" in vector:

@@ -370,9 +370,16 @@ def head_change(reader):
     return found
 
 
+KEEP_STEP = record("KeepStep", age_ms=R.u64, every_ms=R.u64)
+RULE = many(KEEP_STEP)
+PURGE_TARGET = record("PurgeTarget", directory=R.id, tag=opt(R.hash))
+SET_RETENTION = record("SetRetention", directory=R.id, rule=opt(RULE))
+REQUEST_PURGE = record("RequestPurge", target=PURGE_TARGET, trash=R.bool, versions=R.bool)
+
+
 def op(reader):
     """The name of the op and its changes."""
-    number = reader.choice(22)
+    number = reader.choice(25)
     if number == 0:
         return "register", [change("user")(reader), change("vault")(reader), change("attrs")(reader)]
     if number == 1:
@@ -428,6 +435,15 @@ def op(reader):
         return "count download", []
     if number == 21:
         return "revoke", [change("access")(reader)]
+    if number == 22:
+        SET_RETENTION(reader)
+        return "set retention", []
+    if number == 23:
+        REQUEST_PURGE(reader)
+        return "request purge", []
+    if number == 24:
+        PURGE_TARGET(reader)
+        return "cancel purge", []
     left, reached = reader.option(lambda: change("entry")(reader)), change("entry")(reader)
     reader.option(lambda: FORMER_KEY(reader))
     return "move", ([left] if left else []) + [reached]

@@ -57,10 +57,62 @@ impl EventQuery {
         signature: &Signature,
         now_ms: u64,
     ) -> bool {
-        let is_in_time = now_ms < self.signed_until_ms
-            && self.signed_until_ms <= now_ms.saturating_add(EVENT_QUERY_MS_MAX);
-        is_in_time && key.verify(Domain::EventQuery, cluster, &encode(self), signature).is_ok()
+        is_in_time(self.signed_until_ms, now_ms)
+            && key.verify(Domain::EventQuery, cluster, &encode(self), signature).is_ok()
     }
+}
+
+/// What an administrator signs of a request about findings or decoys.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct AlertRequest {
+    /// The request.
+    pub action: AlertAction,
+    /// Expiry of the signature, in ms since the Unix epoch.
+    pub signed_until_ms: u64,
+}
+
+/// The requests about findings and decoys that only administrators may make.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub enum AlertAction {
+    /// `ListFindings`
+    ListFindings,
+    /// `ExpectFinding`
+    ExpectFinding {
+        /// The finding.
+        id: String,
+        /// End of the period, in ms since the Unix epoch.
+        until_ms: u64,
+        /// Whether findings from other networks are expected too.
+        any_network: bool,
+    },
+    /// `ListWatchedFiles`
+    ListWatchedFiles,
+    /// `UnwatchFile`
+    UnwatchFile(InodeId),
+}
+
+impl AlertRequest {
+    /// Signs the request as an administrator.
+    pub fn sign(&self, cluster: &ClusterId, administrator: &dyn Signer) -> (PublicKey, Signature) {
+        let signature = administrator.sign(Domain::AlertRequest, cluster, &encode(self));
+        (administrator.public_key(), signature)
+    }
+
+    /// Whether this key has signed the request, and the signature is valid at this time.
+    pub fn is_signed_by(
+        &self,
+        cluster: &ClusterId,
+        key: &PublicKey,
+        signature: &Signature,
+        now_ms: u64,
+    ) -> bool {
+        is_in_time(self.signed_until_ms, now_ms)
+            && key.verify(Domain::AlertRequest, cluster, &encode(self), signature).is_ok()
+    }
+}
+
+const fn is_in_time(signed_until_ms: u64, now_ms: u64) -> bool {
+    now_ms < signed_until_ms && signed_until_ms <= now_ms.saturating_add(EVENT_QUERY_MS_MAX)
 }
 
 /// The hash over all lines of a series since its last seal, and over that seal's hash.

@@ -30,7 +30,11 @@ pub fn required_role(op: &Op) -> Option<Role> {
         | Op::Rekey { .. }
         | Op::Renew { .. }
         | Op::Move { .. } => Some(Role::Writer),
-        Op::Share { .. } | Op::Revoke { .. } => Some(Role::Admin),
+        Op::Share { .. }
+        | Op::Revoke { .. }
+        | Op::SetRetention { .. }
+        | Op::RequestPurge { .. }
+        | Op::CancelPurge { .. } => Some(Role::Admin),
     }
 }
 

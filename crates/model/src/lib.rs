@@ -25,6 +25,7 @@ pub mod order;
 pub mod position;
 pub mod proposal;
 pub mod receipt;
+pub mod retention;
 pub mod session;
 pub mod share;
 pub mod signing;

@@ -102,6 +102,37 @@ pub enum SystemOp {
     },
     /// One step of giving the names that were removed before core version 5 their place in the history.
     TakeOver,
+    /// Removes parts of an inode's history, as far as a rule or a purge request allows. Since core version 9, like all that
+    /// follow.
+    Prune {
+        /// The inode.
+        inode: crate::id::InodeId,
+        /// The parts; at most 256.
+        records: Vec<HistoryRecord>,
+    },
+    /// One step of removing the manifest pages and chunk rows that only pruned versions used.
+    Collect {
+        /// The file.
+        inode: crate::id::InodeId,
+    },
+    /// Removes a purge request whose hold has passed.
+    FinishPurge {
+        /// The root of the home.
+        home: crate::id::InodeId,
+        /// The log sequence and the number of the op that made the request.
+        request: (u64, u16),
+    },
+}
+
+/// A part of an inode's history.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub enum HistoryRecord {
+    /// A previous version, by its number.
+    Version(u64),
+    /// Previous attributes, by the log sequence and the number of the op that set them.
+    Attrs(u64, u16),
+    /// A partial version.
+    Staged(crate::id::WriteId),
 }
 
 /// Where a storage node is and what it has.

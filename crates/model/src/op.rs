@@ -12,6 +12,7 @@ use crate::object::{
     AttrsLeaf, EntryKey, EntryLeaf, GroupLeaf, HeadLeaf, Leaf, LeafHash, Object, SealedSessionLeaf,
     SessionLeaf, StagedKey, StagedLeaf, UserLeaf, VaultLeaf,
 };
+use crate::retention::{PurgeParts, PurgeTarget, RetentionRule};
 use crate::session::CertificateHash;
 use crate::signing::{PublicKey, Signature};
 use crate::time::LogTime;
@@ -220,6 +221,25 @@ pub enum Op {
         /// The access record. Only the list of members changes ([`crate::access::Revocation`]).
         vault: Change<InodeId, AccessLeaf>,
     },
+    /// Sets the retention rule of a directory. Signed by the identity. Since core version 9, like all that follow.
+    SetRetention {
+        /// The directory.
+        directory: InodeId,
+        /// None: the rule of the enclosing directory applies.
+        rule: Option<RetentionRule>,
+    },
+    /// Schedules the removal of the history that exists now, for when the hold has passed. Signed by the identity.
+    RequestPurge {
+        /// Whose history.
+        target: PurgeTarget,
+        /// Which parts of it.
+        parts: PurgeParts,
+    },
+    /// Cancels all purge requests for a target.
+    CancelPurge {
+        /// The target of the requests.
+        target: PurgeTarget,
+    },
 }
 
 /// What a new identity signs, so that it cannot be given to a user who does not have it.
@@ -275,7 +295,11 @@ impl Op {
             Self::CreateGroup { group, vault, attrs } => {
                 vec![of_group(group), of_access(vault), of_attrs(attrs)]
             }
-            Self::EndSessions | Self::CountDownload { .. } => Vec::new(),
+            Self::EndSessions
+            | Self::CountDownload { .. }
+            | Self::SetRetention { .. }
+            | Self::RequestPurge { .. }
+            | Self::CancelPurge { .. } => Vec::new(),
             Self::RenewUser { user, vault, .. } => vec![of_user(user), of_vault(vault)],
         }
     }
@@ -287,7 +311,9 @@ impl Op {
             | Self::UpdateUser { .. }
             | Self::OpenSession { .. }
             | Self::EndSessions
-            | Self::RenewUser { .. } => true,
+            | Self::RenewUser { .. }
+            | Self::SetRetention { .. }
+            | Self::RequestPurge { .. } => true,
             Self::CloseSession { .. }
             | Self::Create { .. }
             | Self::Commit { .. }
@@ -304,12 +330,14 @@ impl Op {
             | Self::Move { .. }
             | Self::CreateGroup { .. }
             | Self::Revoke { .. }
-            | Self::CountDownload { .. } => false,
+            | Self::CountDownload { .. }
+            | Self::CancelPurge { .. } => false,
         }
     }
 
     /// All names that [`Self::verb`] gives.
-    pub const VERBS: [&str; 22] = [
+    pub const VERBS: [&str; 25] = [
+        "cancel_purge",
         "close_session",
         "commit",
         "count_download",
@@ -324,10 +352,12 @@ impl Op {
         "rename",
         "renew",
         "renew_user",
+        "request_purge",
         "require",
         "revoke",
         "seal_session",
         "set_attrs",
+        "set_retention",
         "share",
         "stage",
         "undelete",
@@ -359,6 +389,9 @@ impl Op {
             Self::RenewUser { .. } => "renew_user",
             Self::CountDownload { .. } => "count_download",
             Self::Revoke { .. } => "revoke",
+            Self::SetRetention { .. } => "set_retention",
+            Self::RequestPurge { .. } => "request_purge",
+            Self::CancelPurge { .. } => "cancel_purge",
         }
     }
 }
@@ -528,11 +561,17 @@ pub enum Rule {
     /// New keys of a user come with a new key of the home, 16 times at most.
     #[error("new keys of a user come with a new key of the home, 16 times at most")]
     UserRenewal,
+    /// A retention rule has at most 8 steps.
+    #[error("a retention rule has at most 8 steps")]
+    RetentionSteps,
+    /// A home has at most 256 pending purge requests.
+    #[error("a home can have at most 256 pending purge requests")]
+    PendingPurges,
 }
 
 impl Rule {
     /// All of them, by their numbers.
-    pub const ALL: [Self; 33] = [
+    pub const ALL: [Self; 35] = [
         Self::UserIsNew,
         Self::FirstEpoch,
         Self::HomeRoot,
@@ -566,6 +605,8 @@ impl Rule {
         Self::NextKey,
         Self::GroupMembers,
         Self::UserRenewal,
+        Self::RetentionSteps,
+        Self::PendingPurges,
     ];
 }
 

@@ -6,6 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use crate::encoding::encode;
 use crate::hash::Hash;
 use crate::id::{ClusterId, InodeId, PrincipalId};
+use crate::retention::RetentionRule;
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 use crate::time::LogTime;
 
@@ -62,6 +63,16 @@ pub enum Decision {
         principal: PrincipalId,
         /// Whether the user is suspended from now on.
         suspended: bool,
+    },
+    /// How long a purge request or a changed retention rule waits before it takes effect. Since core version 9.
+    PurgeHold {
+        /// Milliseconds of log time.
+        ms: u64,
+    },
+    /// The retention rule for directories that have none. Since core version 9.
+    DefaultRule {
+        /// None: versions stay as long as their file does.
+        rule: Option<RetentionRule>,
     },
 }
 

@@ -50,6 +50,8 @@ pub enum Domain {
     EventQuery,
     /// An administrator's question for the users of the cluster.
     UserQuery,
+    /// An administrator's request about findings or decoys.
+    AlertRequest,
 }
 
 impl Domain {
@@ -74,6 +76,7 @@ impl Domain {
             Self::Renewal => "coffer/v1/sign/renewal",
             Self::EventQuery => "coffer/v1/sign/event-query",
             Self::UserQuery => "coffer/v1/sign/user-query",
+            Self::AlertRequest => "coffer/v1/sign/alert-request",
         }
     }
 }

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use borsh::BorshDeserialize;
 use coffer_model::SUITE;
 use coffer_model::access::{AccessLeaf, FormerKey, MemberKey, ParentKey};
-use coffer_model::audit::{EventQuery, SealChain};
+use coffer_model::audit::{AlertAction, AlertRequest, EventQuery, SealChain};
 use coffer_model::bundle::{
     Author, Bundle, BundleRejection, Header, OpProof, OpSlots, Outcomes, Payloads, SignedBundle,
     Submission, submission_hash,
@@ -28,7 +28,7 @@ use coffer_model::id::{
 };
 use coffer_model::layout::{Layout, Partition};
 use coffer_model::log::{
-    ChunkRow, ClockReading, LogBody, LogEntry, NodeReport, Revision, SystemOp,
+    ChunkRow, ClockReading, HistoryRecord, LogBody, LogEntry, NodeReport, Revision, SystemOp,
 };
 use coffer_model::manifest::{self, Page, Slot, SlotChunk};
 use coffer_model::merkle::{Frontier, Tree, TreeHash, leaf_hash};
@@ -42,6 +42,7 @@ use coffer_model::op::{Base, Change, HeadChange, Op, Outcome, Rejection, Rule};
 use coffer_model::order::{Decision, Order};
 use coffer_model::proposal::{Present, Proposal, Proposed};
 use coffer_model::receipt::{Flush, Held, Receipt};
+use coffer_model::retention::{PurgeParts, PurgeTarget};
 use coffer_model::session::{Certificate, CertificateHash, Scope, SessionProof};
 use coffer_model::share::{Release, ShareProof};
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer, signed_bytes};
@@ -486,6 +487,14 @@ fn ops() -> Vec<(&'static str, Op)> {
     ops.push(("renew user", renew_user()));
     ops.push(("count download", Op::CountDownload { inode: file() }));
     ops.push(("revoke", revoke()));
+    let rule = "daily:1y,weekly:forever".parse().ok();
+    ops.push(("set retention", Op::SetRetention { directory: home(), rule }));
+    let target = PurgeTarget { directory: home(), tag: Some(NameTag::from_bytes([0x7a; 32])) };
+    ops.push((
+        "request purge",
+        Op::RequestPurge { target, parts: PurgeParts::selected(true, false) },
+    ));
+    ops.push(("cancel purge", Op::CancelPurge { target: PurgeTarget { tag: None, ..target } }));
     ops
 }
 
@@ -1409,6 +1418,8 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
         ("invite", Decision::Invite { invite: payload_hash(secret), expires: time(86_400) }),
         ("suspend", Decision::Suspend { principal: principal(), suspended: true }),
         ("resume", Decision::Suspend { principal: principal(), suspended: false }),
+        ("purge hold", Decision::PurgeHold { ms: 3_600_000 }),
+        ("default rule", Decision::DefaultRule { rule: "daily:1y".parse().ok() }),
     ];
     let mut first = None;
     for ((name, what), number) in orders.into_iter().zip(1u64..) {
@@ -1457,6 +1468,17 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
     assert_eq!(query.sign(&cluster(), &administrator()), (key, signature));
     assert!(query.is_signed_by(&cluster(), &key, &signature, 1000));
     assert!(!query.is_signed_by(&cluster(), &key, &signature, 60_000), "it is over");
+    let id = "0123456789ab".to_owned();
+    let action = AlertAction::ExpectFinding { id, until_ms: 86_400_000, any_network: false };
+    let request = AlertRequest { action, signed_until_ms: 60_000 };
+    let bytes = vectors.encoding("alert request", &request, json!({}));
+    let name = "signature of the alert request";
+    let signature = vectors.signature(name, &administrator(), Domain::AlertRequest, &bytes);
+    assert_eq!(request.sign(&cluster(), &administrator()), (key, signature));
+    assert!(request.is_signed_by(&cluster(), &key, &signature, 1000));
+    assert!(!request.is_signed_by(&cluster(), &key, &signature, 60_000), "it has expired");
+    let other = AlertRequest { action: AlertAction::ListFindings, ..request };
+    assert!(!other.is_signed_by(&cluster(), &key, &signature, 1000));
     let mut chain = SealChain::after(Hash::from_bytes([0; 32]));
     let lines = [r#"{"time_ms":1}"#, r#"{"time_ms":2}"#];
     lines.iter().for_each(|line| chain.add(line.as_bytes()));
@@ -1464,6 +1486,8 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
 
     vectors.page("log.md");
     let (order, signatures) = first.unwrap();
+    let staged = HistoryRecord::Staged(WriteId::from_bytes([0x57; 16]));
+    let records = vec![HistoryRecord::Version(2), HistoryRecord::Attrs(7, 1), staged];
     let ops = [
         ("core version", SystemOp::CoreVersion { version: 2 }),
         ("next descriptor", SystemOp::NextDescriptor { descriptor: signed_next }),
@@ -1475,6 +1499,9 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
         ("order", SystemOp::Order { order, signatures }),
         ("purge", SystemOp::Purge { inode: file() }),
         ("take over", SystemOp::TakeOver),
+        ("prune", SystemOp::Prune { inode: file(), records }),
+        ("collect", SystemOp::Collect { inode: file() }),
+        ("finish purge", SystemOp::FinishPurge { home: home(), request: (7, 1) }),
     ];
     for ((name, op), number) in ops.into_iter().zip(3u8..) {
         let bytes = vectors.encoding(&format!("system op: {name}"), &op, json!({}));
