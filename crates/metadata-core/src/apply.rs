@@ -25,17 +25,22 @@ use coffer_model::time::LogTime;
 use crate::command::{Prepared, Reply};
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_HISTORY, CORE_VERSION_MAX, CORE_VERSION_PUBLIC,
-    CORE_VERSION_REVOKE, LoggedOp, OpRef, Repeat, Row, Suspension, Usage, load, meta, op_key,
-    parse, repeat_key,
+    CORE_VERSION_RETENTION, CORE_VERSION_REVOKE, LoggedOp, OpRef, Repeat, Row, Suspension, Usage,
+    inode_usage_key, load, meta, op_key, parse, repeat_key,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
+pub(crate) mod collect;
 pub(crate) mod ops;
+pub(crate) mod pages;
 pub(crate) mod pending_purge;
+mod prune;
 mod purge;
 mod system;
 mod takeover;
 pub(crate) mod tree;
+
+pub use system::decision_known_since;
 
 /// How many forgotten requests one bundle clears away, so that the table keeps up with its growth.
 const REPEATS_CLEARED: usize = 4;
@@ -137,6 +142,9 @@ fn known_since(op: &Op) -> u32 {
         | Op::RenewUser { .. } => CORE_VERSION_ACCESS,
         Op::CountDownload { .. } => CORE_VERSION_PUBLIC,
         Op::Revoke { .. } => CORE_VERSION_REVOKE,
+        Op::SetRetention { .. } | Op::RequestPurge { .. } | Op::CancelPurge { .. } => {
+            CORE_VERSION_RETENTION
+        }
     }
 }
 
@@ -411,6 +419,40 @@ pub(crate) fn charge<T: Tables>(
 ) -> Result<(), TableError> {
     add_usage(tables, Table::Usage, home.as_bytes(), more)?;
     add_usage(tables, Table::Meta, meta::TOTAL, more)
+}
+
+/// Takes what was removed of an inode off its usage, that of its home and the total.
+pub(crate) fn refund<T: Tables>(
+    tables: &mut Overlay<T>,
+    home: &InodeId,
+    inode: &InodeId,
+    freed: Usage,
+) -> Result<(), TableError> {
+    let key = inode_usage_key(inode, home);
+    // What was written under core version 1 was not charged to an inode.
+    let Some(charged) = load::<Usage>(tables, Table::InodeUsage, &key)? else { return Ok(()) };
+    let freed = Usage {
+        bytes: freed.bytes.min(charged.bytes),
+        inodes: 0,
+        rows: freed.rows.min(charged.rows),
+    };
+    subtract_usage(tables, Table::InodeUsage, &key, freed)?;
+    subtract_usage(tables, Table::Usage, home.as_bytes(), freed)?;
+    subtract_usage(tables, Table::Meta, meta::TOTAL, freed)
+}
+
+fn subtract_usage<T: Tables>(
+    tables: &mut Overlay<T>,
+    table: Table,
+    key: &[u8],
+    less: Usage,
+) -> Result<(), TableError> {
+    let mut usage: Usage = load(tables, table, key)?.unwrap_or_default();
+    usage.bytes = usage.bytes.saturating_sub(less.bytes);
+    usage.inodes = usage.inodes.saturating_sub(less.inodes);
+    usage.rows = usage.rows.saturating_sub(less.rows);
+    tables.put(table, key, encode(&usage));
+    Ok(())
 }
 
 fn add_usage<T: Tables>(

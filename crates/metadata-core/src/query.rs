@@ -11,8 +11,8 @@ use coffer_model::manifest::{self, ManifestError, Page, Pages};
 use coffer_model::merkle::Frontier;
 use coffer_model::name::UserName;
 use coffer_model::object::{
-    AttrsLeaf, EntryKey, EntryLeaf, EntryState, GroupLeaf, HeadLeaf, Kind, LeafHash, Object, Role,
-    SealedSessionLeaf, SessionLeaf, StagedLeaf, UserLeaf, VaultLeaf,
+    AttrsLeaf, Custody, EntryKey, EntryLeaf, EntryState, GroupLeaf, HeadLeaf, Kind, LeafHash,
+    Object, Role, SealedSessionLeaf, SessionLeaf, StagedLeaf, UserLeaf, VaultLeaf,
 };
 use coffer_model::op::Rejection;
 use coffer_model::session::CertificateHash;
@@ -23,6 +23,7 @@ use crate::access::Reader;
 use crate::apply::ops::kept::standing;
 use crate::apply::tree::{any_place, live_place};
 use crate::apply::{Stop, open_session, session_counts};
+use crate::retention::records;
 use crate::state::{
     InodeState, LoggedOp, OpRef, Repeat, Row, Usage, after_prefix, load, meta, op_key, page_key,
     parse, repeat_key, staged_key, version_key,
@@ -30,12 +31,14 @@ use crate::state::{
 use crate::tables::{Table, TableError, Tables};
 
 mod access;
+mod audit;
 mod listing;
 mod past;
 mod path;
 mod people;
 mod placement;
 mod policy;
+mod retention;
 mod trash;
 mod whereabouts;
 
@@ -44,12 +47,17 @@ pub use access::{
     earlier_keys, has_lost_since, may_read, people_behind, previous_record, shared_by, shared_with,
     sharers, vaults, void_tickets,
 };
+pub use audit::{
+    administered_homes, existed_at, files_below_since, is_public, is_suspended, listed_in,
+    replaced_by, revoked_session,
+};
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
 pub use people::{Registrant, groups_without_admin, registrants};
 pub use placement::{feed, feed_position, files_of, layouts, proofs, releasable, rows_of};
 pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
+pub use retention::{HistorySize, history_size, retention_ops};
 pub(crate) use trash::last_name;
 pub use trash::{TrashPlace, Trashed, trash};
 pub use whereabouts::{Whereabouts, whereabouts};
@@ -78,6 +86,9 @@ pub enum QueryError {
         /// The revision from which on any can; none while the cluster is getting ready for it.
         since: Option<u64>,
     },
+    /// The file's content at that moment was purged.
+    #[error("the content at that time was purged")]
+    Purged,
     /// The question makes no sense.
     #[error("{0}")]
     Invalid(&'static str),
@@ -150,6 +161,8 @@ pub struct FoundEntry {
     pub former_keys: Vec<FoundKey>,
     /// The access record that has its key, if it is the root of a vault.
     pub vault: Option<Box<FoundVault>>,
+    /// In a listing of the past: whether its version or attributes of that time were purged. Such an entry is counted, not shown.
+    pub is_purged: bool,
 }
 
 impl FoundEntry {
@@ -171,6 +184,7 @@ impl FoundEntry {
             versions_before,
             former_keys: Vec::new(),
             vault: None,
+            is_purged: false,
         }
     }
 
@@ -209,6 +223,8 @@ pub struct LoginUser {
     pub at: OpRef,
     /// The user's id.
     pub principal: PrincipalId,
+    /// Where the user's keys are used.
+    pub custody: Custody,
     /// The sealed keyring.
     pub keyring: Vec<u8>,
     /// The OPAQUE login record.
@@ -521,31 +537,26 @@ pub fn content(
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
     let row = match head.filter(|row| version == 0 || row.leaf.version == version) {
         Some(row) => Some(row),
-        None if was_replaced_before(tables, inode, version, reader.since)? => None,
-        None => load(tables, Table::Versions, &version_key(inode, version))?,
+        None => previous_version(tables, inode, version, reader)?,
     };
     let Some(row) = row else { return Ok(None) };
     let (pages, chunks) = pages(tables, inode, &row.leaf, from, to)?;
     Ok(Some(FoundContent { head: found(row), pages, chunks }))
 }
 
-/// Whether another version took the place of this one before a log entry.
-fn was_replaced_before(
+/// A previous version, unless it was replaced before the reader got access.
+fn previous_version(
     tables: &impl Tables,
     inode: &InodeId,
     version: u64,
-    since: u64,
-) -> Result<bool, TableError> {
-    if since == 0 {
-        return Ok(false);
-    }
-    let next: Option<Row<HeadLeaf>> =
-        load(tables, Table::Versions, &version_key(inode, version.saturating_add(1)))?;
-    let next = match next {
-        Some(next) => Some(next),
-        None => load(tables, Table::Heads, inode.as_bytes())?,
+    reader: Reader,
+) -> Result<Option<Row<HeadLeaf>>, TableError> {
+    let Some(row) = load(tables, Table::Versions, &version_key(inode, version))? else {
+        return Ok(None);
     };
-    Ok(next.is_none_or(|next| next.at.sequence < since))
+    let is_visible =
+        reader.since == 0 || records::version_end(tables, inode, &row)?.at.sequence >= reader.since;
+    Ok(is_visible.then_some(row))
 }
 
 /// Versions of a file, newest first, below `before`; with the version to go on below, if there are
@@ -560,23 +571,25 @@ pub fn versions(
     let reader = readable(tables, principal, inode)?;
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
     let Some(head) = head else { return Ok((Vec::new(), None)) };
-    let mut next =
-        before.map_or(head.leaf.version, |before| before.saturating_sub(1).min(head.leaf.version));
     let current = head.leaf.version;
-    let mut head = Some(head);
+    let mut before = before.unwrap_or(u64::MAX).min(current.saturating_add(1));
     let mut versions = Vec::new();
-    while next > 0 && versions.len() < limit {
-        if next < current && was_replaced_before(tables, inode, next, reader.since)? {
-            return Ok((versions, None));
-        }
-        let row = match head.take().filter(|_| next == current) {
-            Some(row) => Some(row),
-            None => load(tables, Table::Versions, &version_key(inode, next))?,
-        };
-        versions.extend(row.map(found));
-        next -= 1;
+    if before > current && limit > 0 {
+        versions.push(found(head));
+        before = current;
     }
-    Ok((versions, (next > 0).then_some(next + 1)))
+    while let Some(row) = records::version_before(tables, inode, before)? {
+        if versions.len() >= limit {
+            return Ok((versions, Some(before)));
+        }
+        if reader.since > 0 && records::version_end(tables, inode, &row)?.at.sequence < reader.since
+        {
+            break;
+        }
+        before = row.leaf.version;
+        versions.push(found(row));
+    }
+    Ok((versions, None))
 }
 
 /// An op with everything that proves who signed it.
@@ -610,6 +623,7 @@ pub fn login_user(tables: &impl Tables, name: &UserName) -> Result<Option<LoginU
     Ok(row.map(|row| LoginUser {
         at: row.at,
         principal: row.leaf.principal,
+        custody: row.leaf.custody,
         keyring: row.payload,
         login_record: row.second_payload,
     }))

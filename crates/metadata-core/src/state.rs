@@ -14,7 +14,7 @@ use coffer_model::time::LogTime;
 use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
-pub const CORE_VERSION_MAX: u32 = 8;
+pub const CORE_VERSION_MAX: u32 = 9;
 /// The version a new cluster begins with. A later one comes into force by an op, once every member
 /// understands it. It never changes: a member that applies the first entry of a log years later has to come
 /// to the state that those came to who applied it first.
@@ -37,6 +37,8 @@ pub const CORE_VERSION_PUBLIC: u32 = 7;
 /// The version from which members can be revoked without a key, any key can be rotated on demand, and a user keeps the history
 /// they could see when they are put on another list.
 pub const CORE_VERSION_REVOKE: u32 = 8;
+/// The version from which owners can set retention rules and request purges.
+pub const CORE_VERSION_RETENTION: u32 = 9;
 
 /// Which op set a leaf.
 #[derive(
@@ -47,6 +49,15 @@ pub struct OpRef {
     pub sequence: u64,
     /// Which op of the bundle.
     pub index: u16,
+}
+
+/// An op, and the log time at which it was applied.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Event {
+    /// The op.
+    pub at: OpRef,
+    /// The log time.
+    pub time: LogTime,
 }
 
 /// A leaf as it is stored.
@@ -60,10 +71,18 @@ pub struct Row<L> {
     pub leaf: L,
     /// The detached payload it names; of a user, the keyring.
     pub payload: Vec<u8>,
-    /// Of a user the login record, of a name its [`NameNote`]; else empty.
+    /// Of a user the login record; of a name its [`NameNote`]; of a version or attributes whose successor was pruned, when
+    /// they were replaced ([`Event`]); else empty.
     pub second_payload: Vec<u8>,
     /// Log time when it was set.
     pub time: LogTime,
+}
+
+impl<L> Row<L> {
+    /// When it was set.
+    pub(crate) const fn event(&self) -> Event {
+        Event { at: self.at, time: self.time }
+    }
 }
 
 /// What is known of a name beyond its leaf. An empty one is not written.
@@ -366,6 +385,12 @@ pub mod meta {
     pub const ORDER_NUMBER: &[u8] = b"order_number";
     /// How long what was deleted stays, in ms; absent: as no order has said anything.
     pub const RETENTION: &[u8] = b"retention";
+    /// How long purge requests and changed rules wait, in ms; absent: the default.
+    pub const PURGE_HOLD: &[u8] = b"purge_hold";
+    /// The optional retention rule for directories that have none; absent: none was ever ordered.
+    pub const DEFAULT_RULE: &[u8] = b"default_rule";
+    /// The log time until which no retention rule removes anything, because the clock has jumped or the default rule has changed.
+    pub const RULES_PAUSED: &[u8] = b"rules_paused";
     /// Quota of homes that have none of their own, in bytes; absent: no limit.
     pub const QUOTA: &[u8] = b"quota";
     /// How many inodes exist that have lost their name.

@@ -99,11 +99,15 @@ pub enum Table {
     Renewals = 43,
     /// inode ‖ principal → nothing: a user who has fetched something that is published; under the inode alone how many have.
     Downloads = 44,
+    /// Purge requests and retention rules; see [`crate::retention`] for the keys.
+    Rules = 45,
+    /// inode → the state of its garbage collection; inode ‖ kind ‖ hash → nothing: a mark of that collection.
+    Collections = 46,
 }
 
 impl Table {
     /// All tables, in the order of their numbers.
-    pub const ALL: [Self; 45] = [
+    pub const ALL: [Self; 47] = [
         Self::Meta,
         Self::Inodes,
         Self::Entries,
@@ -149,6 +153,8 @@ impl Table {
         Self::Losses,
         Self::Renewals,
         Self::Downloads,
+        Self::Rules,
+        Self::Collections,
     ];
 
     /// The table's name on disk.
@@ -199,6 +205,8 @@ impl Table {
             Self::Losses => "losses",
             Self::Renewals => "renewals",
             Self::Downloads => "downloads",
+            Self::Rules => "rules",
+            Self::Collections => "collections",
         }
     }
 }

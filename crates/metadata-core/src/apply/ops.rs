@@ -10,6 +10,7 @@ mod keys;
 pub(crate) mod losses;
 mod names;
 mod renewals;
+mod retention;
 mod revoke;
 mod sharing;
 
@@ -35,7 +36,7 @@ use crate::state::{
 use crate::tables::{Overlay, Table, Tables};
 
 /// What an entry costs its home beyond its payloads.
-const ENTRY_BYTES: u64 = 256;
+pub(crate) const ENTRY_BYTES: u64 = 256;
 /// The longest sealed name: one of 255 bytes, with all that sealing adds.
 const SEALED_NAME_BYTES_MAX: usize = 288;
 
@@ -77,6 +78,9 @@ pub(crate) fn apply<T: Tables>(
         Op::RenewUser { user, vault, consent } => step.renew_user(user, vault, consent)?,
         Op::CountDownload { inode } => step.count_download(inode)?,
         Op::Revoke { vault } => step.revoke(vault)?,
+        Op::SetRetention { directory, rule } => step.set_retention(directory, rule.as_ref())?,
+        Op::RequestPurge { target, parts } => step.request_purge(*target, *parts)?,
+        Op::CancelPurge { target } => step.cancel_purge(target)?,
     }
     Ok(step.charged)
 }
@@ -131,7 +135,10 @@ impl Allowance {
             | Op::CreateGroup { .. }
             | Op::EndSessions
             | Op::RenewUser { .. }
-            | Op::CountDownload { .. } => Self::Quota,
+            | Op::CountDownload { .. }
+            | Op::SetRetention { .. }
+            | Op::RequestPurge { .. }
+            | Op::CancelPurge { .. } => Self::Quota,
         }
     }
 

@@ -43,6 +43,21 @@ pub(crate) fn take<T: Tables>(
     Ok(true)
 }
 
+/// Takes an inode that a retention rule keeps out of the queue, which it would block. The leader finds it again when it
+/// scans the home. Says whether it was queued.
+pub(crate) fn dequeue<T: Tables>(
+    tables: &mut Overlay<T>,
+    inode: &InodeId,
+    pending: &PendingPurge,
+) -> Result<bool, TableError> {
+    let key = pending.deleted_key(inode);
+    let is_queued = tables.get(Table::Deleted, &key)?.is_some();
+    if is_queued {
+        tables.delete(Table::Deleted, &key);
+    }
+    Ok(is_queued)
+}
+
 /// An inode that exists has lost its name and waits for its purge.
 pub(crate) fn schedule<T: Tables>(
     tables: &mut Overlay<T>,

@@ -1,32 +1,30 @@
-//! Purge: what was deleted longer ago than retention says goes for good, in bounded steps.
+//! Purge: a deleted item that [`crate::retention`] does not keep is removed permanently, in bounded steps.
 //!
 //! The name goes first, with what hangs on the inode itself; then its versions, so that nothing refers
 //! to a page or a chunk any more; then names it had before; then what lies below a directory loses its name, and waits for a
 //! purge of its own; then pages with their chunk rows; at last the home gets back what the inode has
 //! charged, and the inode is no more. Once it has begun, nothing brings the inode back.
 
-use std::collections::BTreeSet;
-
 use coffer_model::access::Member;
 use coffer_model::encoding::encode;
-use coffer_model::id::{ChunkId, InodeId, NameTag};
-use coffer_model::log::ChunkRow;
-use coffer_model::manifest::{Page, Slot};
+use coffer_model::id::{InodeId, NameTag};
 use coffer_model::object::{EntryKey, EntryLeaf, VaultLeaf};
 use coffer_model::time::LogTime;
 
 use crate::access::{record, shared_vault};
+use crate::apply::pages::{PageRemoval, STEP_ROWS_MAX};
 use crate::apply::pending_purge::{self, due};
+use crate::apply::tree::{add_restricted, find_place};
+use crate::apply::{core_version, subtract_usage};
 use crate::query;
+use crate::retention::rules::{gap_key, note_gap, rule_key};
+use crate::retention::scope::{may_purge, requested_period};
 use crate::state::{
-    ATTRS_TAG, InodeState, OpRef, PendingPurge, Row, Usage, access_key, after_prefix, entry_key,
-    former_key, left_name, load, meta, parse, row_key, trash_by_home_key, trash_key,
+    ATTRS_TAG, CORE_VERSION_RETENTION, InodeState, OpRef, PendingPurge, Row, Usage, access_key,
+    after_prefix, entry_key, former_key, left_name, load, meta, parse, trash_by_home_key,
+    trash_key,
 };
 use crate::tables::{Overlay, Rows, Table, TableError, Tables};
-
-/// The most rows one step looks at, beyond the few of the inode itself: a step holds up everything
-/// behind it in the log.
-const STEP_ROWS_MAX: usize = 256;
 
 /// Takes one step; says whether there was one to take.
 pub(crate) fn step<T: Tables>(
@@ -34,12 +32,28 @@ pub(crate) fn step<T: Tables>(
     inode: &InodeId,
     time: LogTime,
 ) -> Result<bool, TableError> {
-    let Some(pending) = pending_purge::find(tables, inode)? else { return Ok(false) };
-    let retention_ms = query::policy(tables)?.retention_ms;
-    if pending.purge.is_none() && !due(pending.since, retention_ms, time) {
-        return Ok(false);
+    let pending = pending_purge::find(tables, inode)?;
+    let has_rules = core_version(tables)? >= CORE_VERSION_RETENTION;
+    if pending.as_ref().is_none_or(|pending| pending.purge.is_none()) {
+        let retention_ms = query::policy(tables)?.retention_ms;
+        let expired = pending.as_ref().filter(|pending| due(pending.since, retention_ms, time));
+        if !(if has_rules { may_purge(tables, inode)? } else { expired.is_some() }) {
+            return expired
+                .map_or(Ok(false), |pending| pending_purge::dequeue(tables, inode, pending));
+        }
     }
-    let mut purge = Purge { tables, inode: *inode, pending, rows_left: STEP_ROWS_MAX };
+    if has_rules
+        && let Some((began, ended)) = requested_period(tables, inode)?
+        && let Some(InodeState { parent: Some(name), .. }) =
+            load(tables, Table::Inodes, inode.as_bytes())?
+    {
+        note_gap(tables, &name.directory, began, ended)?;
+    }
+    let pending = match pending {
+        Some(pending) => pending,
+        None => detach(tables, inode, time)?,
+    };
+    let mut purge = Purge { tables, inode: *inode, pending, rows_left: STEP_ROWS_MAX, has_rules };
     if purge.pending.purge.is_none() {
         purge.begin()?;
     }
@@ -47,6 +61,7 @@ pub(crate) fn step<T: Tables>(
         && purge.remove_all_of(Table::Staged)?
         && purge.remove_all_of(Table::FormerKeys)?
         && purge.remove_all_of(Table::Downloads)?
+        && purge.remove_all_of(Table::Collections)?
         && purge.remove_left_names()?
         && purge.remove_names(Table::Entries)?
         && purge.remove_names(Table::Removed)?
@@ -60,11 +75,36 @@ pub(crate) fn step<T: Tables>(
     Ok(true)
 }
 
+/// Unlinks an item that is in a deleted directory, so that it can be purged before the directory is.
+fn detach<T: Tables>(
+    tables: &mut Overlay<T>,
+    inode: &InodeId,
+    time: LogTime,
+) -> Result<PendingPurge, TableError> {
+    let missing = || TableError(format!("inode {inode} has no directory"));
+    let mut state: InodeState =
+        load(tables, Table::Inodes, inode.as_bytes())?.ok_or_else(missing)?;
+    let directory = state.parent.ok_or_else(missing)?.directory;
+    let mut above: InodeState =
+        load(tables, Table::Inodes, directory.as_bytes())?.ok_or_else(missing)?;
+    if let Some(restricted) = load::<u64>(tables, Table::Restricted, inode.as_bytes())? {
+        let place = find_place(tables, &directory)?;
+        add_restricted(tables, place.as_ref(), |count| count.saturating_sub(restricted))?;
+    }
+    (state.linked, above.children) = (false, above.children.saturating_sub(1));
+    tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
+    tables.put(Table::Inodes, directory.as_bytes(), encode(&above));
+    pending_purge::schedule(tables, inode, time)?;
+    Ok(PendingPurge { since: time, purge: None })
+}
+
 struct Purge<'a, T> {
     tables: &'a mut Overlay<T>,
     inode: InodeId,
     pending: PendingPurge,
     rows_left: usize,
+    /// Whether core version 9 is in force.
+    has_rules: bool,
 }
 
 impl<T: Tables> Purge<'_, T> {
@@ -90,6 +130,11 @@ impl<T: Tables> Purge<'_, T> {
         if let Some(vault) = vault {
             self.tables.delete(Table::Vaults, inode.as_bytes());
             self.tables.delete(Table::VaultHashes, vault.hash.as_hash().as_bytes());
+        }
+        if self.has_rules {
+            self.tables.delete(Table::Rules, &rule_key(&state.home, &inode));
+            self.tables.delete(Table::Rules, &gap_key(&inode));
+            self.tables.delete(Table::Collections, inode.as_bytes());
         }
         self.end_sharing()?;
         state.vault = false;
@@ -251,6 +296,16 @@ impl<T: Tables> Purge<'_, T> {
                 self.tables.put(Table::Inodes, self.inode.as_bytes(), encode(&own));
             }
         }
+        // The directory may go before the retention period has passed, and takes its contents along.
+        if self.has_rules
+            && pending_purge::find(self.tables, child)?.is_some_and(|it| it.purge.is_none())
+        {
+            pending_purge::put(
+                self.tables,
+                child,
+                &PendingPurge { since: LogTime::ZERO, purge: None },
+            )?;
+        }
         self.tables.put(Table::Inodes, child.as_bytes(), encode(&state));
         Ok(())
     }
@@ -263,51 +318,18 @@ impl<T: Tables> Purge<'_, T> {
         while self.rows_left > 0 {
             let first = self.tables.scan(Table::Pages, &from, &end, 1)?;
             let Some((key, bytes)) = first.first() else { return Ok(true) };
-            let page = Page::parse(bytes)
-                .map_err(|error| TableError(format!("page of {}: {error}", self.inode)))?;
-            if let Page::Leaf(slots) = page {
-                let chunks: BTreeSet<ChunkId> = slots
-                    .iter()
-                    .filter_map(|slot| match slot {
-                        Slot::Chunk(chunk) => Some(chunk.chunk),
-                        Slot::Hole => None,
-                    })
-                    .collect();
-                for chunk in chunks {
-                    if !self.remove_rows(&chunk)? {
-                        return Ok(false);
-                    }
-                }
+            let reached = self.pending.purge.clone().unwrap_or_default();
+            let mut removal = PageRemoval::new(self.inode, reached, self.rows_left);
+            let is_removed = removal.remove(self.tables, key, bytes, |_, _| Ok(false))?;
+            self.rows_left = removal.rows_left;
+            self.go_on_at(removal.reached)?;
+            if !is_removed {
+                return Ok(false);
             }
-            self.tables.delete(Table::Pages, key);
             // What this step has removed is not looked at again.
             from = after_prefix(key);
-            self.rows_left = self.rows_left.saturating_sub(1);
-            self.go_on_at(Vec::new())?;
         }
         Ok(false)
-    }
-
-    /// Removes the inode's rows of one chunk, from where the purge has come to.
-    fn remove_rows(&mut self, chunk: &ChunkId) -> Result<bool, TableError> {
-        let end = after_prefix(chunk.as_bytes());
-        let reached = self.pending.purge.clone().unwrap_or_default();
-        let from = row_key(chunk, 0).max(reached);
-        let rows = self.tables.scan(Table::Rows, &from, &end, self.rows_left)?;
-        let all = rows.len() < self.rows_left;
-        self.rows_left -= rows.len();
-        let next = rows.last().map_or(from, |(key, _)| after_prefix(key));
-        for (key, value) in rows {
-            let row: ChunkRow = parse(Table::Rows, &value)?;
-            if row.inode == self.inode {
-                self.tables.delete(Table::Feed, &key[32..]);
-                self.tables.delete(Table::Rows, &key);
-            }
-        }
-        if !all {
-            self.go_on_at(next)?;
-        }
-        Ok(all)
     }
 
     /// Gives homes back what the inode has charged them.
@@ -315,13 +337,8 @@ impl<T: Tables> Purge<'_, T> {
         let (rows, all) = self.own_rows(Table::InodeUsage)?;
         for (key, value) in rows {
             let back: Usage = parse(Table::InodeUsage, &value)?;
-            for (table, of) in [(Table::Usage, &key[16..]), (Table::Meta, meta::TOTAL)] {
-                let mut usage: Usage = load(self.tables, table, of)?.unwrap_or_default();
-                usage.bytes = usage.bytes.saturating_sub(back.bytes);
-                usage.inodes = usage.inodes.saturating_sub(back.inodes);
-                usage.rows = usage.rows.saturating_sub(back.rows);
-                self.tables.put(table, of, encode(&usage));
-            }
+            subtract_usage(self.tables, Table::Usage, &key[16..], back)?;
+            subtract_usage(self.tables, Table::Meta, meta::TOTAL, back)?;
             self.tables.delete(Table::InodeUsage, &key);
         }
         Ok(all)

@@ -8,16 +8,19 @@ use coffer_model::layout::Layout;
 use coffer_model::log::{ClockReading, LogBody, NodeReport, SystemOp};
 use coffer_model::merkle::Frontier;
 use coffer_model::order::{Decision, Order};
+use coffer_model::retention::STEPS_MAX;
 use coffer_model::share::ShareProof;
 use coffer_model::signing::{Domain, PublicKey, Signature};
 use coffer_model::time::LogTime;
 
 use crate::access::group;
-use crate::apply::{append, cluster, core_version, purge, takeover};
+use crate::apply::{append, cluster, collect, core_version, prune, purge, takeover};
+use crate::query::{log_time, policy};
+use crate::retention::rules;
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_FIRST, CORE_VERSION_HISTORY,
-    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, FORMER_LAYOUTS_MAX, InodeState, Layouts,
-    Suspension, load, meta,
+    CORE_VERSION_MAX, CORE_VERSION_REPLACEMENT, CORE_VERSION_RETENTION, FORMER_LAYOUTS_MAX,
+    InodeState, Layouts, OpRef, Suspension, load, meta,
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
@@ -50,6 +53,13 @@ pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result
         SystemOp::Purge { inode } => purge::step(tables, inode, time)?.then_some(time),
         _ if in_force < CORE_VERSION_HISTORY => None,
         SystemOp::TakeOver => takeover::step(tables)?.then_some(time),
+        _ if in_force < CORE_VERSION_RETENTION => None,
+        SystemOp::Prune { inode, records } => prune::step(tables, inode, records)?.then_some(time),
+        SystemOp::Collect { inode } => collect::step(tables, inode)?.then_some(time),
+        SystemOp::FinishPurge { home, request: (sequence, index) } => {
+            rules::finish(tables, home, OpRef { sequence: *sequence, index: *index })?
+                .then_some(time)
+        }
     };
     if let Some(time) = applied_at {
         let mut frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
@@ -113,6 +123,9 @@ fn tick<T: Tables>(
     let median = times[(times.len() - 1) / 2];
     if median <= time {
         return Ok(None);
+    }
+    if core_version(tables)? >= CORE_VERSION_RETENTION {
+        rules::pause_after_jump(tables, time, median)?;
     }
     tables.put(Table::Meta, meta::TIME, encode(&median));
     Ok(Some(median))
@@ -249,6 +262,15 @@ fn everybody_has_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool,
     Ok(true)
 }
 
+/// The core version from which all members understand a decision.
+pub const fn decision_known_since(decision: &Decision) -> u32 {
+    match decision {
+        Decision::Retention { .. } | Decision::Quota { .. } | Decision::Invite { .. } => 0,
+        Decision::Suspend { .. } => CORE_VERSION_ACCESS,
+        Decision::PurgeHold { .. } | Decision::DefaultRule { .. } => CORE_VERSION_RETENTION,
+    }
+}
+
 fn order<T: Tables>(
     tables: &mut Overlay<T>,
     bytes: &[u8],
@@ -257,8 +279,7 @@ fn order<T: Tables>(
     let Some((descriptor, cluster)) = cluster(tables)? else { return Ok(false) };
     let Ok(order) = decode::<Order>("order", bytes) else { return Ok(false) };
     // Members of the release before cannot read it, and pass over it just so.
-    if matches!(order.what, Decision::Suspend { .. }) && core_version(tables)? < CORE_VERSION_ACCESS
-    {
+    if core_version(tables)? < decision_known_since(&order.what) {
         return Ok(false);
     }
     let last: u64 = load(tables, Table::Meta, meta::ORDER_NUMBER)?.unwrap_or(0);
@@ -269,6 +290,16 @@ fn order<T: Tables>(
     }
     match order.what {
         Decision::Retention { ms } => tables.put(Table::Meta, meta::RETENTION, encode(&ms)),
+        Decision::PurgeHold { ms } => tables.put(Table::Meta, meta::PURGE_HOLD, encode(&ms)),
+        Decision::DefaultRule { rule } => {
+            if rule.as_ref().is_some_and(|rule| rule.steps.len() > STEPS_MAX) {
+                return Ok(false);
+            }
+            if rule != rules::default_rule(tables)? {
+                tables.put(Table::Meta, meta::DEFAULT_RULE, encode(&rule));
+                rules::pause(tables, log_time(tables)?.plus_ms(policy(tables)?.hold_ms))?;
+            }
+        }
         Decision::Quota { home, bytes } => {
             let (table, key) = match &home {
                 Some(home) => (Table::Quotas, home.as_bytes().as_slice()),

@@ -1,6 +1,7 @@
 //! The rules of the tree that no single entry can see: what lies above what, and whether all of it
 //! is live.
 
+use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
 use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, Kind};
@@ -8,7 +9,7 @@ use coffer_model::op::Rejection;
 
 use crate::apply::Stop;
 use crate::state::{InodeState, load};
-use crate::tables::{Table, Tables};
+use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// Where something lies.
 pub(crate) struct Place {
@@ -102,4 +103,35 @@ pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeSt
         return Err(Rejection::NotADirectory.into());
     }
     Ok(state)
+}
+
+/// Changes the counts of restricted vaults at a place and above it, as far as that is live.
+pub(crate) fn add_restricted<T: Tables>(
+    tables: &mut Overlay<T>,
+    place: Option<&Place>,
+    change: impl Fn(u64) -> u64,
+) -> Result<(), TableError> {
+    for level in place.iter().flat_map(|place| &place.levels) {
+        let key = level.inode.as_bytes();
+        match change(load(tables, Table::Restricted, key)?.unwrap_or(0)) {
+            0 => tables.delete(Table::Restricted, key),
+            count => tables.put(Table::Restricted, key, encode(&count)),
+        }
+        if !level.is_linked {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// As [`any_place`]; none for an inode that does not exist, or is below a directory whose purge has begun.
+pub(crate) fn find_place(
+    tables: &impl Tables,
+    inode: &InodeId,
+) -> Result<Option<Place>, TableError> {
+    match any_place(tables, inode) {
+        Ok(place) => Ok(Some(place)),
+        Err(Stop::Refused(_)) => Ok(None),
+        Err(Stop::Store(error)) => Err(error),
+    }
 }

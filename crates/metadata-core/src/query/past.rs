@@ -11,9 +11,10 @@ use super::{FoundEntry, FoundLeaf, QueryError, Want, found, inside, pages, reada
 use crate::access::Reader;
 use crate::apply::{pending_purge, tree};
 use crate::query::{LISTED_ROWS_MAX, core_version};
+use crate::retention::records;
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_HISTORY, InodeState, OpRef, OtherEnd, Row, after_prefix, entry_key,
-    former_attrs_key, former_key, load, meta, parse, version_key,
+    former_attrs_key, former_key, load, meta, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -33,7 +34,7 @@ pub struct Holding {
 }
 
 impl Holding {
-    pub(super) fn of(row: Row<EntryLeaf>) -> Result<Self, TableError> {
+    pub(crate) fn of(row: Row<EntryLeaf>) -> Result<Self, TableError> {
         let note = row.note()?;
         let leaf = EntryLeaf { state: EntryState::Live, ..row.leaf.clone() };
         let found_end = |end: OtherEnd| FoundLeaf {
@@ -132,7 +133,7 @@ pub fn holdings(
     Ok((held, next))
 }
 
-fn all_before(
+pub(super) fn all_before(
     tables: &impl Tables,
     key: &EntryKey,
     before: Option<OpRef>,
@@ -199,7 +200,11 @@ pub fn walk_at(
                 Err(error) => return Err(error),
             }
         }
-        steps.push(entry_at(tables, key, held, &want, at)?);
+        let step = entry_at(tables, key, held, &want, at)?;
+        if step.is_purged {
+            return Err(QueryError::Purged);
+        }
+        steps.push(step);
     }
     Ok(steps)
 }
@@ -305,11 +310,12 @@ fn entry_at(
     let mut entry = held.entry(tables, key)?;
     if want.attrs {
         entry.attrs = attrs_at(tables, &inode, at)?.map(found);
+        entry.is_purged = entry.attrs.is_none();
     }
-    if (want.head || want.to_slot > want.from_slot)
-        && held.leaf.kind != Kind::Directory
-        && let Some(row) = head_at(tables, &inode, at)?
-    {
+    if (want.head || want.to_slot > want.from_slot) && held.leaf.kind != Kind::Directory {
+        let Some(row) = head_at(tables, &inode, at)? else {
+            return Ok(FoundEntry { is_purged: true, ..entry });
+        };
         (entry.pages, entry.chunks) =
             pages(tables, &inode, &row.leaf, want.from_slot, want.to_slot)?;
         entry.head = Some(found(row));
@@ -317,6 +323,7 @@ fn entry_at(
     Ok(entry)
 }
 
+/// The attributes that were current at a revision, unless they were pruned.
 fn attrs_at(
     tables: &impl Tables,
     inode: &InodeId,
@@ -330,14 +337,13 @@ fn attrs_at(
     let from = former_attrs_key(inode, OpRef { sequence: at.saturating_sub(1), index: u16::MAX });
     let end = after_prefix(&entry_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }));
     let rows = tables.scan(Table::Former, &from, &end, 1)?;
-    // What was replaced before core version 5 is not kept: what came next is shown.
-    match rows.first() {
-        Some((_, value)) => parse(Table::Former, value).map(Some),
-        None => Ok(current),
-    }
+    let Some((_, value)) = rows.first() else { return Ok(None) };
+    let row = parse(Table::Former, value)?;
+    let is_pruned = records::noted_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    Ok((!is_pruned).then_some(row))
 }
 
-/// The highest version set before a revision.
+/// The version that was current at a revision, unless it was pruned.
 fn head_at(
     tables: &impl Tables,
     inode: &InodeId,
@@ -348,18 +354,12 @@ fn head_at(
     if current.at.sequence < at {
         return Ok(Some(current));
     }
-    let (mut from, mut to) = (0, current.leaf.version - 1);
-    let mut best = None;
-    while from < to {
-        let middle = from + (to - from).div_ceil(2);
-        let row: Option<Row<HeadLeaf>> =
-            load(tables, Table::Versions, &version_key(inode, middle))?;
-        match row.filter(|row| row.at.sequence < at) {
-            Some(row) => (from, best) = (middle, Some(row)),
-            None => to = middle - 1,
-        }
-    }
-    Ok(best)
+    let is_older = |row: &Row<HeadLeaf>| row.at.sequence < at;
+    let Some(row) = records::last_version(tables, inode, current.leaf.version, is_older)? else {
+        return Ok(None);
+    };
+    let is_pruned = records::noted_end(&row)?.is_some_and(|end| end.at.sequence < at);
+    Ok((!is_pruned).then_some(row))
 }
 
 /// The state of what a name once held, if it is kept.

@@ -2,10 +2,11 @@
 
 use coffer_model::id::InodeId;
 use coffer_model::order::RETENTION_MS;
+use coffer_model::retention::HOLD_MS;
 use coffer_model::time::LogTime;
 
-use crate::query::log_time;
-use crate::state::{Usage, load, meta, parse};
+use crate::query::{core_version, log_time};
+use crate::state::{CORE_VERSION_RETENTION, Usage, load, meta, parse};
 use crate::tables::{Table, TableError, Tables};
 
 /// Homes that are looked at in one step.
@@ -20,6 +21,8 @@ pub struct Policy {
     pub retention_ms: u64,
     /// Bytes a home may use that has no quota of its own; none: no limit.
     pub default_quota: Option<u64>,
+    /// How long a purge request or a changed retention rule waits, in ms of log time.
+    pub hold_ms: u64,
 }
 
 /// What counts now.
@@ -28,6 +31,7 @@ pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
         order_number: load(tables, Table::Meta, meta::ORDER_NUMBER)?.unwrap_or(0),
         retention_ms: load(tables, Table::Meta, meta::RETENTION)?.unwrap_or(RETENTION_MS),
         default_quota: load(tables, Table::Meta, meta::QUOTA)?,
+        hold_ms: load(tables, Table::Meta, meta::PURGE_HOLD)?.unwrap_or(HOLD_MS),
     })
 }
 
@@ -63,7 +67,11 @@ pub fn nearly_full_homes(tables: &impl Tables, percent: u64) -> Result<u64, Tabl
 pub fn purgeable(tables: &impl Tables, limit: usize) -> Result<Vec<InodeId>, TableError> {
     let retention_ms = policy(tables)?.retention_ms;
     // The first moment that is not due: what has been gone since before it is.
-    let end = log_time(tables)?.unix_ms().saturating_sub(retention_ms);
+    let mut end = log_time(tables)?.unix_ms().saturating_sub(retention_ms);
+    if core_version(tables)? >= CORE_VERSION_RETENTION {
+        // Purges that have begun, and the contents of purged directories, are queued at time 0.
+        end = end.max(1);
+    }
     let rows = tables.scan(Table::Deleted, &[], &end.to_be_bytes(), limit)?;
     let inode = |key: &[u8]| {
         InodeId::try_from(&key[8..]).map_err(|error| TableError(format!("deleted key: {error}")))

@@ -12,7 +12,7 @@ use coffer_metadata_core::{MemoryTables, Table};
 use coffer_model::encoding::decode;
 use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::id::{ClusterId, InodeId, NameTag, WriteId};
-use coffer_model::log::{ChunkRow, LogBody, LogEntry, NodeReport};
+use coffer_model::log::{ChunkRow, HistoryRecord, LogBody, LogEntry, NodeReport, SystemOp};
 use coffer_model::manifest::{self, Page};
 use coffer_model::merkle::{Frontier, Tree, TreeHash, leaf_hash, root};
 use coffer_model::name::{PATH_DEPTH_MAX, UserName};
@@ -416,7 +416,8 @@ fn check_history(state: &State, is_kept: bool) {
     assert_eq!(state.inodes.iter().filter(lost).count(), state.trash_by_home.len());
 }
 
-fn check_content(state: &State) {
+/// Returns the pages that versions use.
+fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     assert_eq!(state.rows, state.feed, "the rows by chunk and by position are the same");
     for row in state.rows.values() {
         let known = state.inodes.contains_key(&row.inode) || state.gone.contains_key(&row.inode);
@@ -424,6 +425,15 @@ fn check_content(state: &State) {
     }
     let rows: BTreeSet<(InodeId, [u8; 32], u32)> =
         state.rows.values().map(|row| (row.inode, *row.chunk.as_bytes(), row.length)).collect();
+    let mut pruned = BTreeSet::new();
+    for entry in &state.log {
+        let LogBody::System(SystemOp::Prune { inode, records }) = &entry.body else { continue };
+        for record in records {
+            if let HistoryRecord::Version(number) = record {
+                pruned.insert((*inode, *number));
+            }
+        }
+    }
     let mut needed = BTreeSet::new();
     let mut check = |id: &InodeId, slots: u64, root: manifest::Root| {
         let mut visit = |hash: &Hash| {
@@ -449,7 +459,9 @@ fn check_content(state: &State) {
             .range((*id, 0)..=(*id, u64::MAX))
             .map(|((_, number), _)| *number)
             .collect();
-        assert_eq!(former, (1..row.leaf.version).collect::<Vec<_>>(), "{id}: versions are dense");
+        let is_kept = |number: &u64| former.contains(number) || !pruned.contains(&(*id, *number));
+        let expected: Vec<u64> = (1..row.leaf.version).filter(is_kept).collect();
+        assert_eq!(former, expected, "{id}: only a logged step removes a version");
     }
     for ((id, number), row) in &state.versions {
         check(id, row.leaf.slots, row.leaf.root);
@@ -471,6 +483,23 @@ fn check_content(state: &State) {
             "{id}: a page nobody needs"
         );
     }
+    needed
+}
+
+/// Every page is used by a version, and every chunk row by a page.
+pub(crate) fn check_no_garbage(tables: &MemoryTables) {
+    let state = State::read(tables);
+    assert_eq!(check_content(&state), state.pages.keys().copied().collect());
+    let mut named = BTreeSet::new();
+    for page in state.pages.values() {
+        let Page::Leaf(slots) = Page::parse(page).unwrap() else { continue };
+        for slot in slots {
+            if let manifest::Slot::Chunk(chunk) = slot {
+                named.insert(chunk.chunk);
+            }
+        }
+    }
+    assert_eq!(named, state.rows.values().map(|row| row.chunk).collect());
 }
 
 fn staged_for(state: &State, id: &InodeId) -> bool {
@@ -492,7 +521,11 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     } else {
         assert!(sum.rows >= state.rows.len() as u64, "given back when all is gone");
     }
-    assert_eq!(sum.inodes, state.inodes.len() as u64);
+    // A step of a purge can end between the refund and the removal of the inode.
+    let is_charged = |(id, inode): &(&InodeId, &InodeState)| {
+        !state.purging(id) || state.inode_usage.contains_key(&(**id, inode.home))
+    };
+    assert_eq!(sum.inodes, state.inodes.iter().filter(is_charged).count() as u64);
     let mut charged: BTreeMap<InodeId, Usage> = BTreeMap::new();
     for ((id, home), usage) in &state.inode_usage {
         let known = state.inodes.contains_key(id) || state.gone.contains_key(id);
@@ -504,7 +537,9 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     }
     for (home, usage) in &state.usage {
         assert_eq!(charged.get(home), Some(usage), "{home}: what its inodes have charged");
-        let inodes = state.inodes.values().filter(|inode| inode.home == *home).count() as u64;
+        let inodes =
+            state.inodes.iter().filter(is_charged).filter(|(_, it)| it.home == *home).count()
+                as u64;
         assert_eq!(usage.inodes, inodes, "{home}");
         let heads = state.heads.iter();
         let versions = state.versions.iter().map(|((id, _), row)| (id, row));
@@ -519,9 +554,14 @@ fn check_usage(tables: &MemoryTables, state: &State) {
 
 /// What waits for its purge is what has no name, each once, in the order of time.
 fn check_gone(tables: &MemoryTables, state: &State) {
-    let expected: BTreeSet<Vec<u8>> =
-        state.gone.iter().map(|(id, gone)| gone.deleted_key(id)).collect();
     let deleted: BTreeSet<Vec<u8>> = raw(tables, Table::Deleted).into_keys().collect();
+    // What a retention rule keeps beyond the retention period leaves the queue.
+    let has_rules = coffer_metadata_core::retention::has_any_rule(tables).unwrap();
+    let is_queued = |(id, gone): &(&InodeId, &PendingPurge)| {
+        !has_rules || gone.purge.is_some() || deleted.contains(&gone.deleted_key(id))
+    };
+    let expected: BTreeSet<Vec<u8>> =
+        state.gone.iter().filter(is_queued).map(|(id, gone)| gone.deleted_key(id)).collect();
     assert_eq!(deleted, expected);
     for (id, inode) in &state.inodes {
         assert_eq!(state.gone.contains_key(id), !inode.linked, "{id}: waits, or has a name");

@@ -17,6 +17,7 @@ mod random;
 mod refusals;
 mod renewals;
 mod replacement;
+mod retention;
 mod sealed;
 mod sharing;
 mod store;

@@ -25,12 +25,22 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
 fn orders_count_up_and_the_last_of_a_kind_counts() {
     let mut cluster = Cluster::new();
     let policy = |cluster: &Cluster| query::policy(&cluster.tables).unwrap();
-    let nothing = Policy { order_number: 0, retention_ms: RETENTION_MS, default_quota: None };
+    let nothing = Policy {
+        hold_ms: coffer_model::retention::HOLD_MS,
+        order_number: 0,
+        retention_ms: RETENTION_MS,
+        default_quota: None,
+    };
     assert_eq!(policy(&cluster), nothing);
     cluster.give(Decision::Retention { ms: 5 });
     cluster.give(Decision::Retention { ms: 7 });
     cluster.give(Decision::Quota { home: None, bytes: Some(1000) });
-    let ordered = Policy { order_number: 3, retention_ms: 7, default_quota: Some(1000) };
+    let ordered = Policy {
+        hold_ms: coffer_model::retention::HOLD_MS,
+        order_number: 3,
+        retention_ms: 7,
+        default_quota: Some(1000),
+    };
     assert_eq!(policy(&cluster), ordered);
     cluster.give(Decision::Quota { home: None, bytes: None });
     assert_eq!(policy(&cluster).default_quota, None);

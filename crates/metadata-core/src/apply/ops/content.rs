@@ -17,7 +17,7 @@ use coffer_model::time::LogTime;
 
 use super::{Allowance, ENTRY_BYTES, Step, check_entry, expect, invalid, length};
 use crate::apply::tree::inode_state;
-use crate::apply::{Stop, pending_purge};
+use crate::apply::{Stop, collect, pending_purge};
 use crate::state::{
     CORE_VERSION_ACCESS, CORE_VERSION_CHANGES, CORE_VERSION_OWN_CHUNKS, InodeState, PendingPurge,
     Row, Usage, load, meta, page_key, parse, row_key, staged_key, version_key,
@@ -322,6 +322,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
                 self.tables.put(Table::Pages, &key, page);
             }
         }
+        collect::protect(self.tables, inode, root)?;
         let mut position: u64 = load(self.tables, Table::Meta, meta::FEED)?.unwrap_or(0);
         let first = position;
         for chunk in fresh {

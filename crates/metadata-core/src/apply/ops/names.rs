@@ -8,7 +8,7 @@ use coffer_model::op::{Change, Rejection, Rule};
 use super::keys::NewKey;
 use super::{ENTRY_BYTES, Step, check_entry, expect, invalid, kept};
 use crate::access;
-use crate::apply::tree::{Place, directory, inode_state};
+use crate::apply::tree::{Place, add_restricted, directory, inode_state};
 use crate::apply::{Stop, pending_purge};
 use crate::query::last_name;
 use crate::state::{CORE_VERSION_ACCESS, InodeState, Usage, load};
@@ -230,28 +230,9 @@ impl<T: Tables> Step<'_, '_, T> {
         match self.restricted_in(inode)? {
             0 => Ok(()),
             brought => {
-                self.add_restricted(from, |count| count.saturating_sub(brought))?;
-                self.add_restricted(to, |count| count.saturating_add(brought))
+                add_restricted(self.tables, from, |count| count.saturating_sub(brought))?;
+                Ok(add_restricted(self.tables, to, |count| count.saturating_add(brought))?)
             }
         }
-    }
-
-    /// Changes the counts at a place and above it, as far as that is live.
-    pub(super) fn add_restricted(
-        &mut self,
-        place: Option<&Place>,
-        change: impl Fn(u64) -> u64,
-    ) -> Result<(), Stop> {
-        for level in place.iter().flat_map(|place| &place.levels) {
-            let key = level.inode.as_bytes();
-            match change(self.restricted_in(&level.inode)?) {
-                0 => self.tables.delete(Table::Restricted, key),
-                count => self.tables.put(Table::Restricted, key, encode(&count)),
-            }
-            if !level.is_linked {
-                break;
-            }
-        }
-        Ok(())
     }
 }

@@ -22,7 +22,7 @@ use crate::access::{
     shared_vault,
 };
 use crate::apply::Stop;
-use crate::apply::tree::{Place, inode_state, live_place};
+use crate::apply::tree::{Place, add_restricted, inode_state, live_place};
 use crate::state::{
     AccessRecord, AccessRow, CORE_VERSION_PUBLIC, CORE_VERSION_REVOKE, ListedGroup, Row, Usage,
     VaultState, access_key, load, parse, renewal_key,
@@ -505,7 +505,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.list_members(inode, &former.members, &members)?;
         if leaf.restricted != former.restricted {
             let by = if leaf.restricted { 1 } else { -1 };
-            self.add_restricted(Some(place), |count| count.saturating_add_signed(by))?;
+            add_restricted(self.tables, Some(place), |count| count.saturating_add_signed(by))?;
         }
         self.charge(&place.home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }

@@ -1,0 +1,194 @@
+//! The leader's search for history that may be removed. It only reads, and what it proposes is checked again.
+
+use coffer_model::id::InodeId;
+use coffer_model::log::{HistoryRecord, SystemOp};
+use coffer_model::object::{AttrsLeaf, HeadLeaf, Kind, StagedLeaf};
+use coffer_model::retention::PurgeTarget;
+
+use super::children::children;
+use super::records::{attrs_prefix, noted_end, version_end};
+use super::rules::{PurgeRequest, next_home_with_rules};
+use super::scope::{Scope, is_purged_upload};
+use crate::apply::pages::STEP_ROWS_MAX;
+use crate::query::purgeable;
+use crate::state::{Event, InodeState, Row, after_prefix, load, parse};
+use crate::tables::{Table, TableError, Tables};
+
+/// A walk over a subtree, or over all homes with rules, in bounded steps. The tables may change between steps.
+#[derive(Debug)]
+pub struct Scan {
+    /// What is left to do; the last is next.
+    stack: Vec<Task>,
+}
+
+/// One page of work. Keys say where to continue.
+#[derive(Debug)]
+enum Task {
+    Homes { after: Option<InodeId> },
+    Children { target: PurgeTarget, cursor: Vec<u8> },
+    Inode(InodeId),
+    Records { inode: InodeId, table: Table, from: Vec<u8>, newer: Option<Event> },
+    Uploads { from: Vec<u8> },
+    Propose(SystemOp),
+}
+
+impl Scan {
+    /// Applies the retention rules of all homes.
+    pub fn of_rules() -> Self {
+        Self { stack: vec![Task::Homes { after: None }] }
+    }
+
+    /// Carries out a purge request, and then removes it.
+    pub fn of_request(request: &PurgeRequest) -> Self {
+        let PurgeRequest { home, made, target, parts, .. } = *request;
+        let finish = SystemOp::FinishPurge { home, request: (made.at.sequence, made.at.index) };
+        let mut stack = vec![Task::Propose(finish)];
+        stack.extend(parts.trash.then(|| Task::Uploads { from: Vec::new() }));
+        stack.push(match target.tag {
+            Some(_) => Task::Children { target, cursor: Vec::new() },
+            None => Task::Inode(target.directory),
+        });
+        Self { stack }
+    }
+
+    /// Whether it has reached its end.
+    pub fn is_done(&self) -> bool {
+        self.stack.is_empty()
+    }
+
+    /// Does up to `tasks` pages of work, and gives at most that many ops. They must be applied before the next call.
+    pub fn advance(
+        &mut self,
+        tables: &impl Tables,
+        tasks: usize,
+    ) -> Result<Vec<SystemOp>, TableError> {
+        let mut ops = Vec::new();
+        for _ in 0..tasks {
+            match self.stack.pop() {
+                None => break,
+                Some(Task::Homes { after }) => {
+                    if let Some(home) = next_home_with_rules(tables, after.as_ref())? {
+                        self.stack.extend([Task::Homes { after: Some(home) }, Task::Inode(home)]);
+                    }
+                }
+                Some(Task::Children { target, cursor }) => {
+                    let page = children(tables, &target, &cursor)?;
+                    if !page.next.is_empty() {
+                        self.stack.push(Task::Children { target, cursor: page.next });
+                    }
+                    self.stack.extend(page.items.into_iter().map(|(inode, _)| Task::Inode(inode)));
+                }
+                Some(Task::Inode(inode)) => ops.extend(self.inode(tables, inode)?),
+                Some(Task::Records { inode, table, from, newer }) => {
+                    ops.extend(self.records(tables, inode, (table, &from), newer)?);
+                }
+                Some(Task::Uploads { from }) => self.uploads(tables, &from)?,
+                // The end of a request must not overtake the ops that rely on it.
+                Some(task @ Task::Propose(SystemOp::FinishPurge { .. })) if !ops.is_empty() => {
+                    self.stack.push(task);
+                    break;
+                }
+                Some(Task::Propose(op)) => ops.push(op),
+            }
+        }
+        Ok(ops)
+    }
+
+    fn inode(
+        &mut self,
+        tables: &impl Tables,
+        inode: InodeId,
+    ) -> Result<Option<SystemOp>, TableError> {
+        let state: Option<InodeState> = load(tables, Table::Inodes, inode.as_bytes())?;
+        let (Some(state), Some(scope)) = (state, Scope::of(tables, &inode)?) else {
+            return Ok(None);
+        };
+        if scope.may_purge(tables, &inode, &state)? {
+            return Ok(Some(SystemOp::Purge { inode }));
+        }
+        let mut own = vec![Table::Former];
+        if state.kind == Kind::Directory {
+            let target = PurgeTarget { directory: inode, tag: None };
+            self.stack.push(Task::Children { target, cursor: Vec::new() });
+        } else {
+            own.extend([Table::Versions, Table::Staged]);
+        }
+        if scope.may_prune_any() {
+            let task = |table| Task::Records { inode, table, from: Vec::new(), newer: None };
+            self.stack.extend(own.into_iter().map(task));
+        }
+        Ok(None)
+    }
+
+    /// One page of an inode's previous versions, previous attributes or partial versions.
+    fn records(
+        &mut self,
+        tables: &impl Tables,
+        inode: InodeId,
+        (table, from): (Table, &[u8]),
+        mut newer: Option<Event>,
+    ) -> Result<Option<SystemOp>, TableError> {
+        let prefix =
+            if table == Table::Former { attrs_prefix(&inode) } else { inode.as_bytes().to_vec() };
+        let rows = tables.scan(table, from.max(&prefix), &after_prefix(&prefix), STEP_ROWS_MAX)?;
+        let Some((last, _)) = rows.last() else { return Ok(None) };
+        let Some(scope) = Scope::of(tables, &inode)? else { return Ok(None) };
+        if table == Table::Former && newer.is_none() {
+            newer = load::<Row<AttrsLeaf>>(tables, Table::Attrs, inode.as_bytes())?
+                .map(|row| row.event());
+        }
+        let mut records = Vec::new();
+        for (key, value) in &rows {
+            if table == Table::Versions {
+                let row: Row<HeadLeaf> = parse(table, value)?;
+                let may_go = scope.may_prune(row.time, version_end(tables, &inode, &row)?);
+                records.extend(may_go.then_some(HistoryRecord::Version(row.leaf.version)));
+            } else if table == Table::Former {
+                let row: Row<AttrsLeaf> = parse(table, value)?;
+                let ended = noted_end(&row)?.or(newer.replace(row.event()));
+                let may_go = ended.is_some_and(|ended| scope.may_prune(row.time, ended));
+                records
+                    .extend(may_go.then_some(HistoryRecord::Attrs(row.at.sequence, row.at.index)));
+            } else if scope.may_prune_staged(parse::<Row<StagedLeaf>>(table, value)?.event()) {
+                records.push(HistoryRecord::Staged(parse(table, &key[prefix.len()..])?));
+            }
+        }
+        if rows.len() == STEP_ROWS_MAX {
+            self.stack.push(Task::Records { inode, table, from: after_prefix(last), newer });
+        }
+        Ok((!records.is_empty()).then_some(SystemOp::Prune { inode, records }))
+    }
+
+    /// One page of partial versions. Those of files that were never created have no name by which the walk finds them.
+    fn uploads(&mut self, tables: &impl Tables, from: &[u8]) -> Result<(), TableError> {
+        let Some((key, _)) = tables.scan(Table::Staged, from, &after_prefix(&[]), 1)?.pop() else {
+            return Ok(());
+        };
+        let inode: InodeId = parse(Table::Staged, &key[..size_of::<InodeId>()])?;
+        self.stack.push(Task::Uploads { from: after_prefix(inode.as_bytes()) });
+        if tables.get(Table::Inodes, inode.as_bytes())?.is_none()
+            && is_purged_upload(tables, &inode)?
+        {
+            self.stack.push(Task::Propose(SystemOp::Purge { inode }));
+        }
+        Ok(())
+    }
+}
+
+/// The next steps of up to `limit` purges that are due or under way, and of as many collections.
+pub fn unfinished(tables: &impl Tables, limit: usize) -> Result<Vec<SystemOp>, TableError> {
+    let mut ops: Vec<SystemOp> =
+        purgeable(tables, limit)?.into_iter().map(|inode| SystemOp::Purge { inode }).collect();
+    let mut from = Vec::new();
+    for _ in 0..limit {
+        let Some((key, _)) = tables.scan(Table::Collections, &from, &after_prefix(&[]), 1)?.pop()
+        else {
+            break;
+        };
+        let inode: InodeId = parse(Table::Collections, &key[..size_of::<InodeId>()])?;
+        from = after_prefix(inode.as_bytes());
+        // Marks without a state belong to a purge.
+        ops.extend((key == inode.as_bytes()).then_some(SystemOp::Collect { inode }));
+    }
+    Ok(ops)
+}

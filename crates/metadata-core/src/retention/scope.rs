@@ -1,0 +1,223 @@
+//! Decides what may be removed of one inode, from the rules and purge requests above it.
+
+use coffer_model::id::InodeId;
+use coffer_model::log::LogEntry;
+use coffer_model::object::{Kind, StagedLeaf};
+use coffer_model::retention::{PurgeTarget, RetentionRule};
+use coffer_model::time::LogTime;
+
+use super::children::children;
+use super::rules::{self, DirectoryRule};
+use crate::apply::pages::STEP_ROWS_MAX;
+use crate::apply::pending_purge::{self, due};
+use crate::apply::tree::find_place;
+use crate::query::{Holding, is_suspended, last_name, log_time, policy};
+use crate::state::{Event, InodeState, OpRef, Row, after_prefix, left_name, load, parse};
+use crate::tables::{Table, TableError, Tables};
+
+/// What applies to the history of an inode.
+pub(crate) struct Scope {
+    pub(crate) home: InodeId,
+    now: LogTime,
+    retention_ms: u64,
+    /// Whether a rule has ever applied in the home.
+    has_rules: bool,
+    /// The nearest rule.
+    rule: Option<RetentionRule>,
+    /// Whether nothing expires for now: a rule above is within its hold or by a suspended user, or all rules are paused.
+    is_paused: bool,
+    /// When the inode or a directory above it last got its name.
+    moved: LogTime,
+    /// When the inode or the nearest deleted directory above it was deleted.
+    deleted: Option<Event>,
+    /// The latest purge requests in effect that cover the inode's deletion, and its versions.
+    purges_trash: Option<OpRef>,
+    purges_versions: Option<OpRef>,
+}
+
+impl Scope {
+    /// None for an inode that does not exist, or that the purge of a directory has reached.
+    pub(crate) fn of(tables: &impl Tables, inode: &InodeId) -> Result<Option<Self>, TableError> {
+        let Some(place) = find_place(tables, inode)? else { return Ok(None) };
+        let (home, now, policy) = (place.home, log_time(tables)?, policy(tables)?);
+        let mut scope = Self {
+            home,
+            now,
+            retention_ms: policy.retention_ms,
+            has_rules: rules::has_rules(tables, &home)?,
+            rule: None,
+            is_paused: now < rules::paused_until(tables)?,
+            moved: LogTime::ZERO,
+            deleted: None,
+            purges_trash: None,
+            purges_versions: None,
+        };
+        let mut requests = Vec::new();
+        for request in rules::requests_of(tables, &home)? {
+            if request.due(policy.hold_ms) <= now && !is_suspended(tables, &request.author)? {
+                requests.push(request);
+            }
+        }
+        for level in &place.levels {
+            let key = rules::rule_key(&home, &level.inode);
+            if let Some(DirectoryRule { made, author, rule }) = load(tables, Table::Rules, &key)? {
+                scope.is_paused |=
+                    now < made.time.plus_ms(policy.hold_ms) || is_suspended(tables, &author)?;
+                scope.rule = scope.rule.or(rule);
+            }
+            scope.cover(&requests, PurgeTarget { directory: level.inode, tag: None });
+            let Some(name) = level.name else { break };
+            // A name that is still being migrated from before core version 5 has no known beginning.
+            let Some(held) = holding(tables, &level.inode)? else { return Ok(None) };
+            let began = held.first.as_ref().unwrap_or(&held.began);
+            scope.moved = scope.moved.max(began.time);
+            scope.deleted = scope
+                .deleted
+                .or(held.ended.as_ref().map(|end| Event { at: end.at, time: end.time }));
+            // What came here after a request is not part of it.
+            requests.retain(|request| began.at < request.made.at);
+            scope.cover(&requests, PurgeTarget { directory: name.directory, tag: Some(name.tag) });
+        }
+        // The versions of a deleted item belong to the trash.
+        if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.purges_versions) {
+            scope.purges_versions = None;
+        }
+        if scope.rule.is_none() {
+            scope.rule = rules::default_rule(tables)?;
+        }
+        Ok(Some(scope))
+    }
+
+    fn cover(&mut self, requests: &[rules::PurgeRequest], target: PurgeTarget) {
+        for request in requests.iter().filter(|request| request.target == target) {
+            let at = Some(request.made.at);
+            self.purges_trash = self.purges_trash.max(at.filter(|_| request.parts.trash));
+            self.purges_versions = self.purges_versions.max(at.filter(|_| request.parts.versions));
+        }
+    }
+
+    /// Whether any previous version could be removed here.
+    pub(crate) const fn may_prune_any(&self) -> bool {
+        self.purges_versions.is_some() || self.rule.is_some()
+    }
+
+    /// Whether a previous version or previous attributes may be removed.
+    pub(crate) fn may_prune(&self, began: LogTime, ended: Event) -> bool {
+        Some(ended.at) < self.purges_versions
+            || self.rule.is_some() && self.has_expired(began, ended.time)
+    }
+
+    /// Whether a partial version that was last written then may be removed. No rule keeps one.
+    pub(crate) fn may_prune_staged(&self, written: Event) -> bool {
+        Some(written.at) < self.purges_versions
+            || self.rule.is_some()
+                && !self.is_paused
+                && due(written.time, self.retention_ms, self.now)
+    }
+
+    fn has_expired(&self, began: LogTime, ended: LogTime) -> bool {
+        !self.is_paused
+            && due(ended.max(self.moved), self.retention_ms, self.now)
+            && !self.rule.as_ref().is_some_and(|rule| rule.keeps(began, ended, self.now))
+    }
+
+    fn is_purge_requested(&self) -> bool {
+        self.deleted.is_some_and(|deleted| Some(deleted.at) < self.purges_trash)
+    }
+
+    /// Whether the inode may be purged. Under rules, a directory waits until it is empty, because each item in it may have
+    /// another rule or have been elsewhere at a time that is kept.
+    pub(crate) fn may_purge(
+        &self,
+        tables: &impl Tables,
+        inode: &InodeId,
+        state: &InodeState,
+    ) -> Result<bool, TableError> {
+        let Some(deleted) = self.deleted else { return Ok(false) };
+        if self.is_purge_requested() {
+            return Ok(true);
+        }
+        if !self.has_rules {
+            return Ok(!state.linked && is_due(tables, inode)?);
+        }
+        if !self.has_expired(created(tables, inode)?, deleted.time) {
+            return Ok(false);
+        }
+        if state.kind != Kind::Directory {
+            return Ok(true);
+        }
+        let contents = children(tables, &PurgeTarget { directory: *inode, tag: None }, &[])?;
+        Ok(contents.items.is_empty() && contents.next.is_empty())
+    }
+}
+
+/// Whether the purge of an inode may begin.
+pub(crate) fn may_purge(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
+    let Some(state) = load::<InodeState>(tables, Table::Inodes, inode.as_bytes())? else {
+        return Ok(is_due(tables, inode)? || is_purged_upload(tables, inode)?);
+    };
+    if state.parent.is_none() {
+        return is_due(tables, inode);
+    }
+    let has_rules = rules::has_rules(tables, &state.home)?;
+    if !has_rules && is_due(tables, inode)? {
+        return Ok(true);
+    }
+    Scope::of(tables, inode)?.map_or(Ok(false), |scope| scope.may_purge(tables, inode, &state))
+}
+
+/// If a request is why an inode is purged, the ops between which it had its last name.
+pub(crate) fn requested_period(
+    tables: &impl Tables,
+    inode: &InodeId,
+) -> Result<Option<(OpRef, OpRef)>, TableError> {
+    let state: Option<InodeState> = load(tables, Table::Inodes, inode.as_bytes())?;
+    if state.map_or(Ok(Vec::new()), |state| rules::requests_of(tables, &state.home))?.is_empty() {
+        return Ok(None);
+    }
+    let deleted =
+        Scope::of(tables, inode)?.filter(Scope::is_purge_requested).and_then(|scope| scope.deleted);
+    Ok(holding(tables, inode)?.zip(deleted).map(|(held, deleted)| (held.began_at(), deleted.at)))
+}
+
+/// Whether an inode has waited for the retention period, or its directory was purged.
+fn is_due(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
+    let Some(pending) = pending_purge::find(tables, inode)? else { return Ok(false) };
+    Ok(pending.since == LogTime::ZERO
+        || due(pending.since, policy(tables)?.retention_ms, log_time(tables)?))
+}
+
+/// Whether purge requests cover all parts of the interrupted upload of a new file.
+pub(super) fn is_purged_upload(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
+    let own = inode.as_bytes();
+    let rows = tables.scan(Table::Staged, own, &after_prefix(own), STEP_ROWS_MAX)?;
+    for (_, value) in &rows {
+        let row: Row<StagedLeaf> = parse(Table::Staged, value)?;
+        if Scope::of(tables, &row.leaf.directory)?
+            .is_none_or(|scope| scope.purges_trash <= Some(row.at))
+        {
+            return Ok(false);
+        }
+    }
+    Ok((1..STEP_ROWS_MAX).contains(&rows.len()) && pending_purge::find(tables, inode)?.is_some())
+}
+
+/// The current or last name of an inode.
+fn holding(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, TableError> {
+    let Some(state) = load(tables, Table::Inodes, inode.as_bytes())? else { return Ok(None) };
+    last_name(tables, inode, &state)?.map(|(_, row)| Holding::of(row)).transpose()
+}
+
+/// When an inode got its first name.
+fn created(tables: &impl Tables, inode: &InodeId) -> Result<LogTime, TableError> {
+    let own = inode.as_bytes();
+    let began = match tables.scan(Table::LeftNames, own, &after_prefix(own), 1)?.first() {
+        Some((key, _)) => left_name(key)?.0,
+        None => match holding(tables, inode)? {
+            Some(held) => held.began_at(),
+            None => return Ok(LogTime::ZERO),
+        },
+    };
+    let entry: Option<LogEntry> = load(tables, Table::Log, &began.sequence.to_be_bytes())?;
+    Ok(entry.map_or(LogTime::ZERO, |entry| entry.time))
+}

@@ -1,0 +1,201 @@
+//! Random changes while a leader prunes, against a copy of the tree at every revision.
+
+use std::collections::BTreeMap;
+
+use coffer_metadata_core::query::Want;
+use coffer_metadata_core::state::{InodeState, load};
+use coffer_model::hash::Hash;
+use coffer_model::id::NameTag;
+use coffer_model::object::{EntryState, LeafHash};
+use coffer_model::time::LogTime;
+
+use super::*;
+
+const SEEDS: u64 = 20;
+const STEPS: u64 = 120;
+/// The rule keeps every second for 12 seconds, and every fifth second forever.
+const RULE: &str = "1s:12s,5s:forever";
+const RETENTION: u64 = 1500;
+
+/// Each path's version and attributes.
+type Tree = BTreeMap<Vec<NameTag>, (Option<LeafHash>, LeafHash)>;
+
+struct Random(Hash);
+
+impl Random {
+    fn below(&mut self, bound: u64) -> u64 {
+        self.0 = Hash::of("test", self.0.as_bytes());
+        u64::from_le_bytes(*self.0.as_bytes().first_chunk().unwrap()) % bound
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len() as u64) as usize]
+    }
+
+    /// One of few contents for each file, so that pages and chunks that were garbage come back. The largest take several
+    /// steps to collect.
+    fn chunks(&mut self, file: InodeId) -> Vec<u64> {
+        let first = u64::from(u32::from_le_bytes(*file.as_bytes().first_chunk().unwrap())) << 16;
+        let (length, variants) = (self.pick(&[0, 1, 2, 70, 200]), [self.below(2), self.below(2)]);
+        (0..length).map(|slot| first + slot * 2 + variants[usize::from(slot > 100)]).collect()
+    }
+}
+
+impl World {
+    fn tree_at(&self, at: u64) -> Tree {
+        let (mut tree, mut open) = (Tree::new(), vec![(Vec::new(), self.home)]);
+        let want = Want { attrs: true, head: true, ..Want::default() };
+        while let Some((path, directory)) = open.pop() {
+            let listed = query::list_at(
+                &self.cluster.tables,
+                self.alice.principal,
+                &directory,
+                None,
+                99,
+                &want,
+                at,
+            );
+            // A directory that is being purged can be listed in its parent, but not opened.
+            for entry in listed
+                .map(|(entries, _)| entries)
+                .unwrap_or_default()
+                .into_iter()
+                .filter(|entry| !entry.is_purged)
+            {
+                let path = [&path[..], &[entry.key.tag]].concat();
+                if entry.head.is_none() {
+                    open.push((path.clone(), entry.inode));
+                }
+                tree.insert(path, (entry.head.map(|head| head.hash), entry.attrs.unwrap().hash));
+            }
+        }
+        tree
+    }
+
+    /// Applies a random op, which may be rejected.
+    fn change(&mut self, random: &mut Random, inodes: &mut Vec<InodeId>) {
+        let state = |inode: &InodeId| -> Option<InodeState> {
+            load(&self.cluster.tables, Table::Inodes, inode.as_bytes()).unwrap()
+        };
+        inodes.retain(|inode| state(inode).is_some());
+        let directories: Vec<InodeId> = inodes
+            .iter()
+            .copied()
+            .filter(|it| state(it).unwrap().kind == Kind::Directory)
+            .collect();
+        let name = key(random.pick(&directories), random.pick(&["a", "b", "c"]));
+        let (item, new) = (random.pick(inodes), inode(&self.cluster.revision().to_string()));
+        let InodeState { kind, parent, .. } = state(&item).unwrap();
+        let own = parent.filter(|it| {
+            self.cluster.entry(it).is_some_and(|row| row.leaf.state == EntryState::Live)
+        });
+        let (mut draft, cluster) = (Draft::new(), &self.cluster);
+        match (random.below(14), own) {
+            (0, _) => draft.create_directory(cluster, name, new),
+            (1..=2, _) => draft.create_file(cluster, name, new, &random.chunks(new)),
+            (3, Some(own)) => draft.remove(cluster, own, false),
+            (4, Some(own)) => draft.rename(cluster, own, name),
+            (5, _) => draft.undelete(cluster, name, item, kind),
+            (6..=7, _) => draft.set_attrs(cluster, item, &new.to_string()),
+            _ if kind == Kind::File => draft.commit(cluster, item, &random.chunks(item)),
+            _ => draft.create_file(cluster, name, new, &[]),
+        };
+        inodes.push(new);
+        self.cluster.submit(&self.alice.sign(&self.cluster, &draft));
+    }
+
+    /// Whatever is shown is what there was, and kept times after the last purge request show everything.
+    fn check_past(&self, past: &BTreeMap<u64, Tree>, purged: u64) {
+        let now = self.cluster.time().unix_ms();
+        let kept = (now - 99_000..now)
+            .filter(|ms| ms % 5000 == 0 || ms % 1000 == 0 && *ms >= now - 12_000);
+        let revision =
+            |ms| query::revision_at(&self.cluster.tables, LogTime::from_unix_ms(ms)).unwrap();
+        let mut exact: Vec<u64> = kept.map(revision).collect();
+        exact.extend(revision(now - RETENTION)..self.cluster.revision());
+        for (at, then) in past {
+            let (shown, next) = (self.tree_at(*at), past.range(at + 1..).next());
+            if *at > purged
+                && exact.iter().any(|it| it >= at && next.is_none_or(|(next, _)| it < next))
+            {
+                assert_eq!(&shown, then, "revision {at}");
+            }
+            for (path, leaves) in shown {
+                assert_eq!(then[&path], leaves, "revision {at}");
+            }
+        }
+    }
+}
+
+/// Proves S74 of docs/semantics.md.
+#[test]
+fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
+    let mut pruned = 0;
+    for seed in 0..SEEDS {
+        let (mut world, mut random) =
+            (World::of_version(9), Random(Hash::of("test", &seed.to_le_bytes())));
+        world.cluster.give(Decision::Retention { ms: RETENTION });
+        world.cluster.give(Decision::PurgeHold { ms: 700 });
+        world.set_rule(world.home, RULE);
+        let (mut inodes, mut past, mut purged) = (vec![world.home], BTreeMap::new(), 0);
+        let (mut checker, mut scans) = (Checker::new(world.cluster.id), Vec::new());
+        for step in 0..STEPS {
+            world.cluster.tick_by(1 + random.below(500));
+            world.change(&mut random, &mut inodes);
+            past.insert(world.cluster.revision(), world.tree_at(world.cluster.revision()));
+            if step == STEPS / 2 && seed % 2 == 0 {
+                purged = world.cluster.revision();
+                world.request(whole(world.home), ALL);
+            }
+            if scans.is_empty() {
+                scans = world.scans();
+            }
+            let size = random.pick(&[1, 1, 40]);
+            scans.retain_mut(|scan| world.round(scan, size));
+            if step % 4 == 0 {
+                checker.check(&world.cluster.tables);
+            }
+            if step % 40 == 39 {
+                world.check_past(&past, purged);
+            }
+        }
+        let before = world.rows(Table::Versions);
+        world.pass(20_000);
+        world.check_past(&past, purged);
+        pruned += before - world.rows(Table::Versions);
+
+        let present = world.tree_at(world.cluster.revision());
+        world.request(whole(world.home), ALL);
+        world.pass(700);
+        assert_eq!(world.tree_at(world.cluster.revision()), present, "seed {seed}");
+        assert_eq!(world.rows(Table::Inodes), present.len() + 1, "seed {seed}");
+        assert_eq!([Table::Versions, Table::Collections].map(|it| world.rows(it)), [0, 0]);
+        crate::invariants::check_no_garbage(&world.cluster.tables);
+    }
+    assert!(pruned > 20, "the rule removed only {pruned} versions");
+}
+
+/// Every step of a collection is followed by a commit that names garbage again.
+#[test]
+fn a_commit_during_a_collection_keeps_what_it_names() {
+    let content = |variant: u64| (0..400).map(|slot| 1000 + slot * 2 + variant).collect::<Vec<_>>();
+    let mut start = World::with_history();
+    for variant in [0, 1] {
+        start.act(|draft, cluster| draft.commit(cluster, inode("a"), &content(variant)));
+    }
+    start.cluster.give(Decision::PurgeHold { ms: 0 });
+    start.request(whole(start.home), ALL);
+    let records = (1..5).map(HistoryRecord::Version).collect();
+    start.cluster.system(SystemOp::Prune { inode: inode("a"), records });
+    let mut steps = 0;
+    while start.rows(Table::Collections) > 0 {
+        let mut world =
+            World { cluster: start.cluster.clone(), alice: start.alice.clone(), home: start.home };
+        world.act(|draft, cluster| draft.commit(cluster, inode("a"), &content(0)));
+        world.settle();
+        crate::invariants::check_no_garbage(&world.cluster.tables);
+        start.cluster.system(SystemOp::Collect { inode: inode("a") });
+        steps += 1;
+    }
+    assert!(steps >= 4, "{steps}");
+}
