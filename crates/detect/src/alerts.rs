@@ -1,0 +1,382 @@
+//! Findings, and the settings that affect them: expected findings and decoy files.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::assess::Assessment;
+use crate::event::Event;
+use crate::record::{Changes, Tracked};
+use crate::rule::{Rule, Severity};
+use crate::subject::{Id, Network, Subject, mix};
+use crate::{DAY_MS, HOUR_MS, MINUTE_MS};
+
+/// Events join a finding for this long after it was detected.
+const GROUP_MS: u64 = 3 * HOUR_MS;
+/// A finding is active for this long after its last event.
+const ACTIVE_MS: u64 = 10 * MINUTE_MS;
+/// Findings and removed settings are kept for this long.
+const KEEP_MS: u64 = 90 * DAY_MS;
+/// The bound is for each rule, so a flood of one kind cannot displace the others.
+const FINDINGS_PER_RULE: usize = 200;
+/// In a full list, a subject with this many findings displaces only its own.
+const FINDINGS_PER_SUBJECT: usize = 10;
+/// Files and traces that a finding names as evidence.
+const SAMPLES_MAX: usize = 20;
+const EXPECTATIONS_MAX: usize = 1000;
+const DECOYS_PER_HOME: usize = 16;
+const DECOYS_MAX: usize = 20_000;
+
+/// The events that matched one rule for one subject.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Finding {
+    /// Twelve hexadecimal digits.
+    pub id: String,
+    /// The rule.
+    pub rule: Rule,
+    /// The highest severity of its events.
+    pub severity: Severity,
+    /// Who or what it is about.
+    pub subject: Subject,
+    /// The network of the event that determined the severity.
+    pub network: Option<Network>,
+    /// The home that contains `inodes`.
+    pub home: Option<Id>,
+    /// No later than the first event that was counted, in ms since the Unix epoch.
+    pub first_ms: u64,
+    /// When the rule fired.
+    pub detected_ms: u64,
+    /// The time of the last event.
+    pub last_ms: u64,
+    /// What the rule counts: files, requests, logins or names.
+    pub count: u64,
+    /// Some of the affected files.
+    pub inodes: Vec<Id>,
+    /// Some of the commands.
+    pub traces: Vec<Id>,
+    /// The last revision before the damage; 0 if unknown.
+    pub revision: u64,
+    /// Whether an administrator marked it as expected. It then raises no alert.
+    pub expected: bool,
+}
+
+impl Finding {
+    /// Whether it raises an alert now.
+    pub const fn is_active(&self, now_ms: u64) -> bool {
+        !self.expected && now_ms < self.last_ms.saturating_add(ACTIVE_MS)
+    }
+}
+
+/// A rule and subject whose findings raise no alert for a time.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Expectation {
+    rule: Rule,
+    subject: Subject,
+    /// None: any network.
+    network: Option<Network>,
+    until_ms: u64,
+}
+
+/// A file that nobody has a reason to open.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decoy {
+    /// The file.
+    pub inode: Id,
+    /// Its home.
+    pub home: Id,
+    /// The user who added it.
+    pub user: Id,
+    /// When it was added.
+    pub since_ms: u64,
+    /// A removed decoy stays for a while, so that other members learn of the removal.
+    removed: bool,
+}
+
+/// An event that started or joined a finding.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hit {
+    /// The finding's ID.
+    pub id: String,
+    /// The rule.
+    pub rule: Rule,
+    /// The finding's severity.
+    pub severity: Severity,
+    /// The finding's subject.
+    pub subject: Subject,
+    /// Whether the event started the finding or raised its severity.
+    pub is_new: bool,
+    /// Whether the finding is expected.
+    pub expected: bool,
+}
+
+/// Why a setting was not changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AlertsError {
+    /// The ID is unknown.
+    #[error("there is no such finding")]
+    NoFinding,
+    /// Expecting these findings would hide every later change of that kind.
+    #[error("findings of protection_lowered cannot be marked as expected")]
+    NotExpectable,
+    /// The file is not a decoy.
+    #[error("there is no such decoy")]
+    NoDecoy,
+    /// A bound on decoys is reached.
+    #[error("a home can have {DECOYS_PER_HOME} decoys, and a cluster {DECOYS_MAX}")]
+    TooManyDecoys,
+    /// The bound on expectations is reached.
+    #[error("at most {EXPECTATIONS_MAX} findings can be marked as expected")]
+    TooManyExpectations,
+}
+
+/// A rule's verdict on an event.
+#[derive(Clone, Copy)]
+pub(crate) struct Match {
+    pub(crate) rule: Rule,
+    pub(crate) severity: Severity,
+    pub(crate) subject: Subject,
+    pub(crate) since_ms: u64,
+    /// The sum of the rule's window, and this event's part of it.
+    pub(crate) total: u32,
+    pub(crate) added: u32,
+    pub(crate) revision: u64,
+}
+
+/// Findings, expectations, decoys and the last assessment.
+#[derive(Default)]
+pub struct Alerts {
+    pub(crate) findings: BTreeMap<Rule, Vec<Tracked<Finding>>>,
+    pub(crate) expectations: Vec<Tracked<Expectation>>,
+    pub(crate) decoys: BTreeMap<Id, Tracked<Decoy>>,
+    pub(crate) assessment: Option<Tracked<Assessment>>,
+    pub(crate) changes: Changes,
+}
+
+impl Alerts {
+    /// All findings, in no particular order.
+    pub fn findings(&self) -> impl Iterator<Item = &Finding> {
+        self.findings.values().flatten().map(|finding| &finding.value)
+    }
+
+    /// The current decoys.
+    pub fn decoys(&self) -> impl Iterator<Item = &Decoy> {
+        self.decoys.values().map(|decoy| &decoy.value).filter(|decoy| !decoy.removed)
+    }
+
+    /// The last assessment.
+    pub fn assessment(&self) -> Option<&Assessment> {
+        self.assessment.as_ref().map(|assessment| &assessment.value)
+    }
+
+    /// Replaces the last assessment.
+    pub fn set_assessment(&mut self, assessment: Assessment) {
+        let previous = self.assessment.as_ref().map_or(0, |previous| previous.version);
+        let version = assessment.time_ms.max(previous + 1);
+        self.assessment = Some(self.changes.track(assessment, version));
+    }
+
+    /// Until when further findings like this one are expected, if they are.
+    pub fn expected_until_ms(&self, finding: &Finding) -> Option<u64> {
+        self.expectation(finding.rule, finding.subject, finding.network)
+    }
+
+    /// Marks a finding as expected, and further ones of its rule, subject and network until a time. A time in the past ends
+    /// the expectation.
+    pub fn expect(
+        &mut self,
+        id: &str,
+        until_ms: u64,
+        any_network: bool,
+        now_ms: u64,
+    ) -> Result<(), AlertsError> {
+        let finding = self.findings.values_mut().flatten().find(|it| it.value.id == id);
+        let finding = finding.ok_or(AlertsError::NoFinding)?;
+        let Finding { rule, subject, network, .. } = finding.value;
+        if rule == Rule::ProtectionLowered {
+            return Err(AlertsError::NotExpectable);
+        }
+        let is_ending = until_ms <= now_ms;
+        let wanted =
+            Expectation { rule, subject, network: network.filter(|_| !any_network), until_ms };
+        let is_known = self.expectations.iter().any(|it| it.value.has_key_of(&wanted));
+        if !is_known && !is_ending {
+            if self.expectations.len() >= EXPECTATIONS_MAX {
+                return Err(AlertsError::TooManyExpectations);
+            }
+            self.expectations.push(self.changes.track(wanted.clone(), now_ms));
+        }
+        for known in &mut self.expectations {
+            let is_ended = is_ending && known.value.covers(rule, subject, network);
+            if is_ended || known.value.has_key_of(&wanted) {
+                self.changes.update(known, now_ms).until_ms = until_ms;
+            }
+        }
+        self.changes.update(finding, now_ms).expected = !is_ending;
+        Ok(())
+    }
+
+    /// Makes a file a decoy.
+    pub fn add_decoy(
+        &mut self,
+        inode: Id,
+        home: Id,
+        user: Id,
+        now_ms: u64,
+    ) -> Result<(), AlertsError> {
+        // The answer must not depend on whether the file is a decoy already: a thief could find them that way.
+        let in_home = self.decoys().filter(|decoy| decoy.home == home);
+        let known = self.decoys.get(&inode);
+        if in_home.count() >= DECOYS_PER_HOME || self.decoys.len() >= DECOYS_MAX {
+            return Err(AlertsError::TooManyDecoys);
+        }
+        let version = now_ms.max(known.map_or(0, |known| known.version + 1));
+        let decoy = Decoy { inode, home, user, since_ms: now_ms, removed: false };
+        self.decoys.insert(inode, self.changes.track(decoy, version));
+        Ok(())
+    }
+
+    /// Makes a decoy an ordinary file again.
+    pub fn remove_decoy(&mut self, inode: Id, now_ms: u64) -> Result<(), AlertsError> {
+        let decoy = self.decoys.get_mut(&inode).ok_or(AlertsError::NoDecoy)?;
+        self.changes.update(decoy, now_ms).removed = true;
+        Ok(())
+    }
+
+    /// Drops old findings, and settings that ended long ago.
+    pub fn prune(&mut self, now_ms: u64) {
+        let is_kept = |time_ms: u64| time_ms.saturating_add(KEEP_MS) > now_ms;
+        for findings in self.findings.values_mut() {
+            findings.retain(|finding| is_kept(finding.value.last_ms));
+        }
+        self.expectations.retain(|it| is_kept(it.value.until_ms.max(it.version)));
+        self.decoys.retain(|_, decoy| !decoy.value.removed || is_kept(decoy.version));
+    }
+
+    pub(crate) fn is_decoy(&self, inode: &Id) -> bool {
+        self.decoys.get(inode).is_some_and(|decoy| !decoy.value.removed)
+    }
+
+    /// Whether another user recently reported the same rule from another network.
+    pub(crate) fn is_confirmed(&self, rule: Rule, subject: Subject, event: &Event) -> bool {
+        self.findings.get(&rule).into_iter().flatten().any(|Tracked { value: other, .. }| {
+            other.subject != subject
+                && other.network != event.network
+                && event.time_ms < other.last_ms.saturating_add(GROUP_MS)
+        })
+    }
+
+    /// Adds an event to its finding, or starts one. `inodes` are the files that the match is about.
+    pub(crate) fn raise(&mut self, matched: Match, event: &Event, inodes: &[Id]) -> Hit {
+        let Match { rule, severity, subject, .. } = matched;
+        let now_ms = event.time_ms;
+        let until_ms = self.expectation(rule, subject, event.network);
+        let expected = until_ms.is_some_and(|until_ms| now_ms < until_ms);
+        let findings = self.findings.entry(rule).or_default();
+        let open = findings.iter().position(|Tracked { value: open, .. }| {
+            (open.subject, open.expected) == (subject, expected)
+                && now_ms < open.detected_ms.saturating_add(GROUP_MS)
+                // The owner of each decoy sees a finding of their own.
+                && (rule != Rule::Watched || open.home == event.home)
+        });
+        let at = open.unwrap_or_else(|| {
+            let finding = Finding::start(matched, event, expected);
+            insert_bounded(findings, self.changes.track(finding, now_ms))
+        });
+        let finding = self.changes.update(&mut findings[at], now_ms);
+        let is_raised = severity > finding.severity;
+        if is_raised {
+            (finding.severity, finding.network) = (severity, event.network);
+        }
+        finding.last_ms = finding.last_ms.max(now_ms);
+        finding.count = finding.count.saturating_add(matched.added.into());
+        if finding.home == event.home {
+            add_samples(&mut finding.inodes, inodes);
+        }
+        add_samples(&mut finding.traces, event.trace.as_slice());
+        let (id, severity) = (finding.id.clone(), finding.severity);
+        Hit { id, rule, severity, subject, is_new: open.is_none() || is_raised, expected }
+    }
+
+    fn expectation(&self, rule: Rule, subject: Subject, network: Option<Network>) -> Option<u64> {
+        let covering = self.expectations.iter().map(|it| &it.value);
+        covering.filter(|it| it.covers(rule, subject, network)).map(|it| it.until_ms).max()
+    }
+}
+
+impl Finding {
+    fn start(matched: Match, event: &Event, expected: bool) -> Self {
+        let Match { rule, severity, subject, since_ms, total, added, revision } = matched;
+        let home = event.home.map_or(0, |home| Subject::User(home).digest());
+        let id = [rule as u64, event.time_ms, home, expected.into()].into_iter();
+        Self {
+            id: format!("{:012x}", id.fold(subject.digest(), mix) >> 16),
+            rule,
+            severity,
+            subject,
+            network: event.network,
+            home: event.home,
+            first_ms: since_ms.min(event.time_ms),
+            detected_ms: event.time_ms,
+            last_ms: event.time_ms,
+            count: total.saturating_sub(added).into(),
+            inodes: Vec::new(),
+            traces: Vec::new(),
+            revision,
+            expected,
+        }
+    }
+}
+
+impl Expectation {
+    pub(crate) fn has_key_of(&self, other: &Self) -> bool {
+        (self.rule, self.subject, self.network) == (other.rule, other.subject, other.network)
+    }
+
+    fn covers(&self, rule: Rule, subject: Subject, network: Option<Network>) -> bool {
+        (self.rule, self.subject) == (rule, subject)
+            && (self.network.is_none() || self.network == network)
+    }
+}
+
+/// Adds a finding and returns its index. If the list is full, it replaces the oldest of the least urgent ones.
+pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<Finding>) -> usize {
+    if findings.len() >= FINDINGS_PER_RULE {
+        let own = (0..findings.len()).filter(|at| findings[*at].value.subject == new.value.subject);
+        let oldest = match own.clone().count() >= FINDINGS_PER_SUBJECT {
+            true => own.min_by_key(|at| urgency(&findings[*at].value)),
+            false => least_urgent(findings),
+        };
+        findings.swap_remove(oldest.unwrap_or(0));
+    }
+    findings.push(new);
+    findings.len() - 1
+}
+
+/// Whether a finding that another member has would be the first to go from this list.
+pub(crate) fn is_displaced(findings: &[Tracked<Finding>], other: &Finding) -> bool {
+    findings.len() >= FINDINGS_PER_RULE
+        && least_urgent(findings).is_some_and(|at| urgency(&findings[at].value) >= urgency(other))
+}
+
+fn least_urgent(findings: &[Tracked<Finding>]) -> Option<usize> {
+    (0..findings.len()).min_by_key(|at| urgency(&findings[*at].value))
+}
+
+/// Recent findings count more, and a critical one counts as if it were a week younger.
+fn urgency(finding: &Finding) -> u64 {
+    let bonus_ms = if finding.severity == Severity::Critical { 7 * DAY_MS } else { 0 };
+    finding.last_ms.saturating_add(bonus_ms)
+}
+
+/// Keeps the first half of the samples, and the most recent ones in the second half.
+fn add_samples(samples: &mut Vec<Id>, new: &[Id]) {
+    for id in new.iter().take(SAMPLES_MAX) {
+        if samples.contains(id) {
+            continue;
+        }
+        if samples.len() >= SAMPLES_MAX {
+            samples.remove(SAMPLES_MAX / 2);
+        }
+        samples.push(*id);
+    }
+}

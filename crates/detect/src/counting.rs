@@ -1,0 +1,159 @@
+//! Bounded structures for counting: sliding windows, a table that evicts, and a filter for repeated files.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+
+use crate::subject::upper;
+
+/// A window is divided into this many steps, so it covers between 100 % and 110 % of its span.
+const STEPS: u64 = 10;
+const BUCKETS: usize = 11;
+/// Slots of the [`Recent`] filter, of 8 bytes each.
+const RECENT_SLOTS: usize = 1 << 19;
+
+/// A sum over a sliding window.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Window {
+    /// The number of the latest step since the Unix epoch.
+    step: u32,
+    /// The latest step first.
+    buckets: [u32; BUCKETS],
+}
+
+impl Window {
+    /// Adds to the window and returns its sum. A late event counts as a current one.
+    pub(crate) fn add(&mut self, span_ms: u64, time_ms: u64, amount: u32) -> u32 {
+        let step = u32::try_from(time_ms / (span_ms / STEPS)).unwrap_or(u32::MAX);
+        let passed = (step.saturating_sub(self.step) as usize).min(BUCKETS);
+        self.buckets.rotate_right(passed);
+        self.buckets[..passed].fill(0);
+        self.step = self.step.max(step);
+        self.buckets[0] = self.buckets[0].saturating_add(amount);
+        self.buckets.iter().fold(0, |sum: u32, bucket| sum.saturating_add(*bucket))
+    }
+
+    /// Takes back the latest count.
+    pub(crate) fn remove_one(&mut self) {
+        if let Some(bucket) = self.buckets.iter_mut().find(|bucket| **bucket > 0) {
+            *bucket -= 1;
+        }
+    }
+
+    /// The start of the earliest step that counted something.
+    pub(crate) fn since_ms(&self, span_ms: u64) -> u64 {
+        let oldest = self.buckets.iter().rposition(|bucket| *bucket > 0).unwrap_or(0);
+        u64::from(self.step).saturating_sub(oldest as u64) * (span_ms / STEPS)
+    }
+}
+
+/// A map of bounded size. When it is full, the least recently used quarter is evicted.
+pub(crate) struct Table<K, V> {
+    entries: HashMap<K, (V, u64)>,
+    entries_max: usize,
+    uses: u64,
+}
+
+impl<K: Copy + Eq + Hash, V: Default> Table<K, V> {
+    pub(crate) fn new(entries_max: usize) -> Self {
+        Self { entries: HashMap::new(), entries_max, uses: 0 }
+    }
+
+    /// The value for a key, which is created if it is missing.
+    pub(crate) fn entry(&mut self, key: K) -> &mut V {
+        if self.entries.len() >= self.entries_max && !self.entries.contains_key(&key) {
+            self.evict();
+        }
+        self.uses += 1;
+        let (value, used) = self.entries.entry(key).or_default();
+        *used = self.uses;
+        value
+    }
+
+    pub(crate) fn get(&self, key: &K) -> Option<&V> {
+        self.entries.get(key).map(|(value, _)| value)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+        self.entries.iter().map(|(key, (value, _))| (key, value))
+    }
+
+    fn evict(&mut self) {
+        let mut uses: Vec<u64> = self.entries.values().map(|(_, used)| *used).collect();
+        let cutoff = *uses.select_nth_unstable(self.entries_max / 4).1;
+        // `retain` would leave tombstones, which make the map double its allocation.
+        let kept: Vec<_> = self.entries.drain().filter(|(_, (_, used))| *used > cutoff).collect();
+        self.entries.extend(kept);
+    }
+}
+
+/// Remembers which keys were counted recently, so that a file that is read again and again counts once. All users share
+/// it. A key that is displaced by another counts again, so a flood cannot hide anything.
+#[derive(Default)]
+pub(crate) struct Recent {
+    /// The upper half of each key, and the second at which it was counted. Allocated on first use.
+    slots: Vec<(u32, u32)>,
+}
+
+impl Recent {
+    /// Records a key, and returns whether it was not counted within the span.
+    pub(crate) fn insert(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
+        let is_new = !self.contains(key, time_ms, span_ms);
+        if is_new {
+            *self.slot(key) = (upper(key), seconds(time_ms));
+        }
+        is_new
+    }
+
+    /// Forgets a key, and returns whether it was counted within the span.
+    pub(crate) fn remove(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
+        let is_there = self.contains(key, time_ms, span_ms);
+        if is_there {
+            *self.slot(key) = (0, 0);
+        }
+        is_there
+    }
+
+    pub(crate) fn contains(&mut self, key: u64, time_ms: u64, span_ms: u64) -> bool {
+        let (tag, counted) = *self.slot(key);
+        tag == upper(key) && seconds(time_ms).saturating_sub(counted) < seconds(span_ms)
+    }
+
+    fn slot(&mut self, key: u64) -> &mut (u32, u32) {
+        if self.slots.is_empty() {
+            self.slots = vec![(0, 0); RECENT_SLOTS];
+        }
+        &mut self.slots[usize::try_from(key % RECENT_SLOTS as u64).unwrap_or(0)]
+    }
+}
+
+pub(crate) fn seconds(ms: u64) -> u32 {
+    u32::try_from(ms / 1000).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_covers_at_least_its_span() {
+        let mut window = Window::default();
+        assert_eq!(window.add(10_000, 1_000_999, 5), 5);
+        assert_eq!(window.add(10_000, 1_010_999, 1), 6);
+        assert_eq!(window.since_ms(10_000), 1_000_000);
+        assert_eq!(window.add(10_000, 1_011_000, 1), 2);
+        assert_eq!(window.add(10_000, 5, 1), 3, "a late event");
+        assert_eq!(window.add(10_000, 9_000_000, u32::MAX), u32::MAX);
+        assert_eq!(window.add(10_000, 9_001_000, 7), u32::MAX);
+    }
+
+    #[test]
+    fn a_full_table_keeps_what_is_in_use() {
+        let mut table = Table::<u32, u32>::new(100);
+        for key in 1..10_000 {
+            *table.entry(0) += 1;
+            table.entry(key);
+            assert!(table.iter().count() <= 100);
+        }
+        assert_eq!(table.get(&0), Some(&9999));
+    }
+}

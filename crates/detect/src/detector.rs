@@ -1,0 +1,401 @@
+//! The rules. `docs/detection.md` describes each of them for users.
+
+use crate::alerts::{Alerts, Hit, Match};
+use crate::counting::{Recent, Table, Window};
+use crate::event::{Event, Kind};
+use crate::profile::{Learned, Peak, Profile};
+use crate::record::{Changes, Tracked};
+use crate::rule::Rule;
+use crate::rule::Severity::{self, Critical, Warning};
+use crate::subject::{Id, Network, Subject, mix, mix_bytes};
+use crate::{DAY_MS, HOUR_MS, MINUTE_MS};
+
+/// Table sizes. Each is just below a size at which the hash map would double.
+const USERS_MAX: usize = 114_000;
+const WINDOWS_MAX: usize = 114_000;
+const NETWORKS_MAX: usize = 28_000;
+
+/// Activity must also exceed the user's baseline by this factor.
+const BASELINE_FACTOR: u32 = 5;
+/// A file that is read again within this time counts once.
+const REREAD_MS: u64 = 12 * HOUR_MS;
+/// Listing this many files counts as one read, because a listing contains only the content of small files.
+const LISTED_PER_READ: u32 = 10;
+/// A copy that reaches the daily threshold reads more than this fraction of it in ten minutes.
+const BUSY_PER_DAY: u32 = 200;
+/// A removed directory counts as at most this fraction of the threshold, because deleting an old project is routine.
+const TREES_PER_THRESHOLD: u32 = 4;
+/// A wrong password is logged up to 70 seconds later, so it can follow the login that came after it.
+const FAILURE_DELAY_MS: u64 = 2 * MINUTE_MS;
+/// A failed login is a typing error if the user logged in from the same network within this time.
+const TYPING_ERROR_MS: u64 = 10 * MINUTE_MS;
+
+/// The thresholds that depend on how a team works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Thresholds {
+    /// Files that one user reads in ten minutes.
+    pub mass_read_files: u32,
+    /// Old files that one user overwrites or deletes in ten minutes.
+    pub mass_change_files: u32,
+}
+
+impl Thresholds {
+    /// The defaults.
+    pub const STANDARD: Self = Self { mass_read_files: 10_000, mass_change_files: 500 };
+
+    /// Files that one user reads in a day.
+    pub(crate) const fn daily_read_files(self) -> u32 {
+        self.mass_read_files.saturating_mul(2)
+    }
+
+    /// Files that one user reads from new networks in ten minutes.
+    pub(crate) const fn new_network_read_files(self) -> u32 {
+        self.mass_read_files / 5
+    }
+}
+
+/// A sliding window that a rule keeps for each subject.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Counter {
+    Failures,
+    UnfamiliarFailures,
+    HourlyUnfamiliarFailures,
+    Accounts,
+    Denials,
+    Overloads,
+    Reads,
+    DailyReads,
+    NewNetworkReads,
+    NewNetworkDailyReads,
+    Changes,
+    AccessChanges,
+    WrongChunks,
+}
+
+impl Counter {
+    const fn span_ms(self) -> u64 {
+        match self {
+            Self::Overloads => 5 * MINUTE_MS,
+            Self::Denials => 6 * MINUTE_MS,
+            Self::Reads | Self::NewNetworkReads | Self::Changes | Self::AccessChanges => {
+                10 * MINUTE_MS
+            }
+            Self::Failures | Self::UnfamiliarFailures => 15 * MINUTE_MS,
+            Self::Accounts => 30 * MINUTE_MS,
+            Self::HourlyUnfamiliarFailures | Self::WrongChunks => HOUR_MS,
+            Self::DailyReads | Self::NewNetworkDailyReads => DAY_MS,
+        }
+    }
+}
+
+/// The state of a window after an event.
+#[derive(Clone, Copy)]
+struct Count {
+    subject: Subject,
+    total: u32,
+    added: u32,
+    since_ms: u64,
+}
+
+impl Count {
+    /// The count of a rule that has no window.
+    const fn single(subject: Subject, event: &Event) -> Self {
+        Self { subject, total: event.count, added: event.count, since_ms: event.time_ms }
+    }
+
+    const fn matches(self, rule: Rule, severity: Severity) -> Match {
+        let Self { subject, total, added, since_ms } = self;
+        Match { rule, severity, subject, since_ms, total, added, revision: 0 }
+    }
+
+    fn reaches(self, threshold: u32) -> Option<Self> {
+        (self.total >= threshold).then_some(self)
+    }
+}
+
+/// Applies the rules to a stream of events.
+pub struct Detector {
+    /// The findings so far, and the settings.
+    pub alerts: Alerts,
+    thresholds: Thresholds,
+    pub(crate) profiles: Table<Id, Tracked<Profile>>,
+    pub(crate) profile_changes: Changes,
+    windows: Table<(Counter, Subject), Window>,
+    /// Logins from each network in the last day, each user counted once.
+    network_users: Table<Network, Window>,
+    recent: Recent,
+}
+
+impl Detector {
+    /// A detector that has seen nothing.
+    pub fn new(thresholds: Thresholds) -> Self {
+        Self {
+            alerts: Alerts::default(),
+            thresholds,
+            profiles: Table::new(USERS_MAX),
+            profile_changes: Changes::default(),
+            windows: Table::new(WINDOWS_MAX),
+            network_users: Table::new(NETWORKS_MAX),
+            recent: Recent::default(),
+        }
+    }
+
+    /// Applies the rules to an event, and returns the findings that it started or joined.
+    pub fn observe(&mut self, event: &Event) -> Vec<Hit> {
+        let mut hits = Vec::new();
+        let caller = event.user.map(Subject::User).or(event.network.map(Subject::Network));
+        if let (Kind::Read | Kind::Changed { .. }, Some(caller)) = (event.kind, caller) {
+            let decoys = event.ids.iter().filter(|id| self.alerts.is_decoy(id));
+            let decoys: Vec<Id> = decoys.copied().collect();
+            if !decoys.is_empty() {
+                let matched = Count::single(caller, event).matches(Rule::Watched, Critical);
+                hits.push(self.alerts.raise(matched, event, &decoys));
+            }
+        }
+        let matches = match event.kind {
+            Kind::LoginFailed(account) => self.login_failed(account, event),
+            _ => [self.apply(caller, event), None, None],
+        };
+        for matched in matches.into_iter().flatten() {
+            hits.push(self.alerts.raise(matched, event, &event.ids));
+        }
+        hits
+    }
+
+    /// As [`Self::observe`], for a saved log, which is also the only source of the decoys.
+    pub fn replay(&mut self, event: &Event) -> Vec<Hit> {
+        // The cluster accepted these changes, so they are within the bounds unless the log is incomplete.
+        let _ = match (event.kind, event.ids.first(), event.home, event.user) {
+            (Kind::DecoyAdded, Some(inode), Some(home), Some(user)) => {
+                self.alerts.add_decoy(*inode, home, user, event.time_ms)
+            }
+            (Kind::DecoyRemoved, Some(inode), ..) => {
+                self.alerts.remove_decoy(*inode, event.time_ms)
+            }
+            _ => Ok(()),
+        };
+        self.observe(event)
+    }
+
+    fn apply(&mut self, caller: Option<Subject>, event: &Event) -> Option<Match> {
+        let mut rate = |counter, threshold, rule| {
+            let count = self.count(counter, caller?, event, event.count);
+            Some(count.reaches(threshold)?.matches(rule, Warning))
+        };
+        match event.kind {
+            Kind::Denied => rate(Counter::Denials, 40, Rule::Probing),
+            Kind::Overloaded => rate(Counter::Overloads, 1000, Rule::Flood),
+            Kind::AccessChanged => rate(Counter::AccessChanges, 20, Rule::SharingBurst),
+            Kind::Login => self.logged_in(event.user?, event.network?, event),
+            Kind::KeyringRequested(account) => self.many_accounts(account, event),
+            Kind::CredentialsChanged => self.on_new_network(Rule::Takeover, event),
+            Kind::RevokedUsed => self.on_new_network(Rule::Revoked, event),
+            Kind::Read => {
+                let files = self.distinct(Counter::Reads, event, &event.ids, REREAD_MS);
+                self.mass_read(event.user?, event, files)
+            }
+            Kind::Listed { files, first } => {
+                let page = Id((u128::from_le_bytes(first.0) ^ u128::from(files)).to_le_bytes());
+                let pages = self.distinct(Counter::DailyReads, event, &[page], REREAD_MS);
+                // IDs are random, so short pages are rounded up just often enough to add up.
+                let reads =
+                    files.saturating_add(u32::from(first.0[0]) % LISTED_PER_READ) / LISTED_PER_READ;
+                self.mass_read(event.user?, event, pages * reads)
+            }
+            Kind::Changed { is_aged: true } => {
+                let span_ms = Counter::Changes.span_ms();
+                let files = self.distinct(Counter::Changes, event, &event.ids, span_ms);
+                self.mass_change(event.user?, event, files)
+            }
+            Kind::TreesRemoved { aged } => {
+                let trees = u32::try_from(event.ids.len()).unwrap_or(u32::MAX);
+                let each_max = self.thresholds.mass_change_files.div_ceil(TREES_PER_THRESHOLD);
+                self.mass_change(event.user?, event, aged.min(trees.saturating_mul(each_max)))
+            }
+            Kind::ProtectionLowered | Kind::DecoyRemoved => Some(
+                Count::single(Subject::Cluster, event).matches(Rule::ProtectionLowered, Warning),
+            ),
+            Kind::Reported { rule, files, revision } => {
+                // One client's word against a server may be a lie or a local fault.
+                let is_certain =
+                    rule == Rule::Encrypted || self.alerts.is_confirmed(rule, caller?, event);
+                let added = files.max(1);
+                let count = Count { total: added, added, ..Count::single(caller?, event) };
+                let matched = count.matches(rule, if is_certain { Critical } else { Warning });
+                Some(Match { revision, ..matched })
+            }
+            Kind::ServerFault(Rule::WrongChunk, server) => {
+                let count =
+                    self.count(Counter::WrongChunks, Subject::Server(server), event, event.count);
+                Some(
+                    count.matches(
+                        Rule::WrongChunk,
+                        if count.total >= 3 { Critical } else { Warning },
+                    ),
+                )
+            }
+            Kind::ServerFault(rule, server) => {
+                Some(Count::single(Subject::Server(server), event).matches(rule, Critical))
+            }
+            Kind::Changed { is_aged: false }
+            | Kind::LoginFailed(_)
+            | Kind::DecoyAdded
+            | Kind::Information => None,
+        }
+    }
+
+    fn logged_in(&mut self, user: Id, network: Network, event: &Event) -> Option<Match> {
+        let (account, now_ms) = (Subject::User(user), event.time_ms);
+        let key = login_key(account, network);
+        if self.recent.remove(mix(key, TRIED), now_ms, Counter::Accounts.span_ms()) {
+            self.windows.entry((Counter::Accounts, Subject::Network(network))).remove_one();
+        }
+        // A span of zero refreshes the time.
+        self.recent.insert(mix(key, SUCCEEDED), now_ms, 0);
+        if self.recent.insert(mix(key, COUNTED), now_ms, DAY_MS) {
+            self.network_users.entry(network).add(DAY_MS, now_ms, 1);
+        }
+        let profile = self.profiles.entry(user);
+        let learned = profile.value.log_in(network, now_ms);
+        if learned != Learned::Nothing {
+            self.profile_changes.update(profile, now_ms);
+        }
+        if learned != Learned::Another {
+            return None;
+        }
+        let failures = self.count(Counter::HourlyUnfamiliarFailures, account, event, 0);
+        Some(failures.reaches(GUESSED_FAILURES)?.matches(Rule::Guessed, Critical))
+    }
+
+    fn login_failed(&mut self, account: Subject, event: &Event) -> [Option<Match>; 3] {
+        let profile = match account {
+            Subject::User(user) => self.profiles.get(&user).map(|profile| &profile.value),
+            _ => None,
+        };
+        let is_familiar = profile
+            .zip(event.network)
+            .is_some_and(|(profile, network)| profile.is_familiar(network, event.time_ms));
+        let has_succeeded =
+            profile.is_some_and(|profile| profile.learned_within(event.time_ms, FAILURE_DELAY_MS));
+        let mut guessing = self.count(Counter::Failures, account, event, event.count).reaches(60);
+        let mut guessed = None;
+        if !is_familiar {
+            let count = self.count(Counter::UnfamiliarFailures, account, event, event.count);
+            guessing = count.reaches(10).or(guessing);
+            let count = self.count(Counter::HourlyUnfamiliarFailures, account, event, event.count);
+            guessed = count.reaches(GUESSED_FAILURES).filter(|_| has_succeeded);
+        }
+        [
+            guessing.map(|count| count.matches(Rule::Guessing, Warning)),
+            guessed.map(|count| count.matches(Rule::Guessed, Critical)),
+            self.many_accounts(account, event),
+        ]
+    }
+
+    fn many_accounts(&mut self, account: Subject, event: &Event) -> Option<Match> {
+        let (network, now_ms) = (event.network?, event.time_ms);
+        let key = login_key(account, network);
+        if self.recent.contains(mix(key, SUCCEEDED), now_ms, TYPING_ERROR_MS)
+            || !self.recent.insert(mix(key, TRIED), now_ms, Counter::Accounts.span_ms())
+        {
+            return None;
+        }
+        // Many people behind one address forget many passwords.
+        let users = self.network_users.get(&network).copied();
+        let users = users.map_or(0, |mut users| users.add(DAY_MS, now_ms, 0));
+        let count = self.count(Counter::Accounts, Subject::Network(network), event, 1);
+        Some(count.reaches((users / 10).max(15))?.matches(Rule::ManyAccounts, Warning))
+    }
+
+    fn on_new_network(&mut self, rule: Rule, event: &Event) -> Option<Match> {
+        let user = event.user?;
+        let count = Count::single(Subject::User(user), event);
+        self.is_new_network(user, event).then(|| count.matches(rule, Critical))
+    }
+
+    fn mass_read(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
+        if files == 0 {
+            return None;
+        }
+        let (subject, limits) = (Subject::User(user), self.thresholds);
+        // The daily sum stays high after a large download. Ordinary reads must not raise a second finding for it.
+        let is_busy = |recent: Count| recent.total >= limits.daily_read_files() / BUSY_PER_DAY;
+        // A thief could hide behind the user's nightly backup, so the baseline does not apply to a new network.
+        if self.is_new_network(user, event) {
+            let recent = self.count(Counter::NewNetworkReads, subject, event, files);
+            let daily = self.count(Counter::NewNetworkDailyReads, subject, event, files);
+            let count = recent.reaches(limits.new_network_read_files());
+            let count =
+                count.or(daily.reaches(limits.daily_read_files()).filter(|_| is_busy(recent)))?;
+            return Some(count.matches(Rule::MassRead, Critical));
+        }
+        let recent = self.count(Counter::Reads, subject, event, files);
+        let count = self.unusual(user, Peak::Reads, recent, limits.mass_read_files, event);
+        let daily = self.count(Counter::DailyReads, subject, event, files);
+        let daily = self.unusual(user, Peak::DailyReads, daily, limits.daily_read_files(), event);
+        Some(count.or(daily.filter(|_| is_busy(recent)))?.matches(Rule::MassRead, Warning))
+    }
+
+    fn mass_change(&mut self, user: Id, event: &Event, files: u32) -> Option<Match> {
+        if files == 0 {
+            return None;
+        }
+        let count = self.count(Counter::Changes, Subject::User(user), event, files);
+        let count =
+            self.unusual(user, Peak::Changes, count, self.thresholds.mass_change_files, event)?;
+        Some(count.matches(Rule::MassChange, Warning))
+    }
+
+    /// Records a count in the user's profile, and returns it if it exceeds both the threshold and the baseline.
+    fn unusual(
+        &mut self,
+        user: Id,
+        peak: Peak,
+        count: Count,
+        threshold: u32,
+        event: &Event,
+    ) -> Option<Count> {
+        // A lower peak could never raise the threshold. Leaving it out spares members most profile updates.
+        count.reaches(threshold / BASELINE_FACTOR)?;
+        let profile = self.profiles.entry(user);
+        if profile.value.record(peak, event.time_ms, count.total) {
+            self.profile_changes.update(profile, event.time_ms);
+        }
+        let baseline = profile.value.baseline(peak, event.time_ms);
+        count
+            .reaches(threshold)
+            .filter(|_| f64::from(count.total) >= baseline * f64::from(BASELINE_FACTOR))
+    }
+
+    fn is_new_network(&self, user: Id, event: &Event) -> bool {
+        let known = self.profiles.get(&user).zip(event.network);
+        known.is_some_and(|(profile, network)| profile.value.is_new(network, event.time_ms))
+    }
+
+    /// The number of `ids` that this caller has not had counted within the span.
+    fn distinct(&mut self, counter: Counter, event: &Event, ids: &[Id], span_ms: u64) -> u32 {
+        let network = event.network.map_or(0, Network::digest);
+        let caller =
+            mix_bytes(mix(counter as u64, network), event.user.as_ref().map_or(&[], |id| &id.0));
+        let is_new = |id: &Id| self.recent.insert(mix_bytes(caller, &id.0), event.time_ms, span_ms);
+        ids.iter().map(is_new).map(u32::from).sum()
+    }
+
+    fn count(&mut self, counter: Counter, subject: Subject, event: &Event, added: u32) -> Count {
+        let window = self.windows.entry((counter, subject));
+        let total = window.add(counter.span_ms(), event.time_ms, added);
+        Count { subject, total, added, since_ms: window.since_ms(counter.span_ms()) }
+    }
+}
+
+/// Failed logins in an hour that make a login from a new network suspicious.
+const GUESSED_FAILURES: u32 = 5;
+
+/// What [`Recent`] remembers about an account and a network.
+const TRIED: u64 = 1;
+const SUCCEEDED: u64 = 2;
+const COUNTED: u64 = 3;
+
+fn login_key(account: Subject, network: Network) -> u64 {
+    mix(account.digest(), network.digest())
+}
