@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 12] = [
+const FILES: [&str; 15] = [
     "coffer/v1/directory.proto",
     "coffer/v1/chunk.proto",
     "coffer/v1/login.proto",
@@ -10,22 +10,32 @@ const FILES: [&str; 12] = [
     "coffer/v1/admin.proto",
     "coffer/v1/audit.proto",
     "coffer/v1/files.proto",
+    "coffer/v1/account.proto",
+    "coffer/v1/transfers.proto",
     "coffer/v1/permissions.proto",
     "coffer/v1/peers.proto",
+    "coffer/internal/v1/audit.proto",
     "coffer/internal/v1/authority.proto",
     "coffer/internal/v1/member.proto",
     "coffer/internal/v1/storage.proto",
 ];
 
 /// Messages with passwords, tokens or content in them. They are printed without what they hold.
-const PRIVATE: [&str; 15] = [
+const PRIVATE: [&str; 22] = [
     "coffer.v1.RegisterRequest",
     "coffer.v1.RegisterResponse",
     "coffer.v1.LoginRequest",
     "coffer.v1.LoginResponse",
     "coffer.v1.ChangePasswordRequest",
     "coffer.v1.ChangePasswordResponse",
+    "coffer.v1.PurgeRequest",
+    "coffer.v1.SetRetentionRuleRequest",
     "coffer.v1.SessionToken",
+    "coffer.v1.OpenConsoleRequest",
+    "coffer.v1.OpenConsoleResponse",
+    "coffer.v1.RecoverRequest",
+    "coffer.v1.RecoverResponse",
+    "coffer.v1.CreateDownloadResponse",
     "coffer.v1.PutRequest",
     "coffer.v1.GetResponse",
     "coffer.v1.WriteUploadRequest",

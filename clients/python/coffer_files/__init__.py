@@ -340,6 +340,26 @@ class Client:
         """Returns your storage usage and quota."""
         return self._call(self._stub.GetQuota, pb.GetQuotaRequest())
 
+    def history_size(self, path: str) -> pb.GetHistorySizeResponse:
+        """Returns how much of the quota the previous versions and the trash at and below a path take."""
+        return self._call(self._stub.GetHistorySize, pb.GetHistorySizeRequest(path=path))
+
+    def purge(self, path: str, password: str, trash: bool = False, versions: bool = False) -> pb.PurgeResponse:
+        """Schedules the permanent removal of a path's trash and previous versions, or of one of the two."""
+        return self._call(self._stub.Purge, pb.PurgeRequest(path=path, password=password, trash=trash, versions=versions))
+
+    def cancel_purge(self, path: str) -> None:
+        """Cancels the pending purges at and below a path."""
+        self._call(self._stub.CancelPurge, pb.CancelPurgeRequest(path=path))
+
+    def set_retention_rule(self, path: str, password: str, rule: str) -> pb.SetRetentionRuleResponse:
+        """Sets a directory's rule, such as `daily:1y,weekly:forever`. An empty rule removes it."""
+        return self._call(self._stub.SetRetentionRule, pb.SetRetentionRuleRequest(path=path, password=password, rule=rule))
+
+    def retention(self, group: str = "") -> pb.ListRetentionResponse:
+        """Returns the retention rules and pending purges of your home, or of a group."""
+        return self._call(self._stub.ListRetention, pb.ListRetentionRequest(group=group))
+
     def _metadata(self) -> builtins.list[tuple[str, str]]:
         return [("authorization", f"Bearer {self._token}")] if self._token else []
 
