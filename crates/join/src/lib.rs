@@ -92,6 +92,7 @@ pub async fn join(
             CHANNELS_MAX,
         ),
         was_named: false,
+        requested: None,
         followed: Followed::new(first),
         successors: Vec::new(),
         asking,
@@ -103,7 +104,13 @@ pub async fn join(
             tried = round.attempt() => tried,
         };
         let refusal = match tried {
-            Ok(true) => return Ok(round.successors),
+            Ok(true) => {
+                if let Some(lost) = &round.requested {
+                    let number = round.followed.descriptor.number;
+                    tracing::info!(%lost, number, "this process has the place of a lost volume");
+                }
+                return Ok(round.successors);
+            }
             Ok(false) => return Err(JoinError::Dismissed),
             Err(refusal) => refusal,
         };
@@ -160,6 +167,8 @@ struct Round<'a> {
     successors: Vec<Vec<u8>>,
     /// Whether a descriptor on the way named this volume.
     was_named: bool,
+    /// The lost volume whose place was last requested. Only a later attempt may learn that the request succeeded.
+    requested: Option<String>,
 }
 
 impl Round<'_> {
@@ -203,12 +212,12 @@ impl Round<'_> {
             token_key: token.public_key().as_bytes().to_vec().into(),
             token_signature: signature.as_bytes().to_vec().into(),
         };
+        self.requested = Some(lost);
         let joined =
             self.ask(async |channel| JoinServiceClient::new(channel).join(request.clone()).await);
         joined.await?;
         self.follow().await?;
         if self.is_named() {
-            tracing::info!(%lost, number = self.followed.descriptor.number, "this process has the place of a lost volume");
             return Ok(true);
         }
         Err(Status::aborted("this server is not in the descriptor yet"))

@@ -107,6 +107,15 @@ fn split_while(text: &str, is_ascii_match: fn(&u8) -> bool) -> (&str, &str) {
     text.split_at(text.bytes().take_while(is_ascii_match).count())
 }
 
+/// A number of bytes, rounded for reading.
+pub fn size_text(bytes: u64) -> String {
+    match bytes {
+        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
+        0x10_0000..0x4000_0000 => format!("{} MiB", bytes >> 20),
+        _ => format!("{}.{} GiB", bytes >> 30, (bytes >> 20) % 1024 * 10 / 1024),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -94,15 +94,28 @@ pub fn network_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// Does work that goes on by itself for whoever's call is being handled now, if there is one.
-pub fn for_present_caller<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
-    let caller = CALLER.try_with(Caller::clone).ok();
-    async move {
-        match caller {
+/// The caller whose call is being handled, if any, captured for work that another task does for it.
+#[derive(Debug, Default)]
+pub struct CapturedCaller(Option<Caller>);
+
+impl CapturedCaller {
+    /// Captures the caller of the current task.
+    pub fn current() -> Self {
+        Self(CALLER.try_with(Caller::clone).ok())
+    }
+
+    /// Runs `work`, and attributes the calls that it makes to this caller.
+    pub async fn scope<T>(self, work: impl Future<Output = T>) -> T {
+        match self.0 {
             Some(caller) => caller.scope(work).await,
             None => work.await,
         }
     }
+}
+
+/// Attributes work that is about to be spawned to the current caller.
+pub fn for_present_caller<T>(work: impl Future<Output = T>) -> impl Future<Output = T> {
+    CapturedCaller::current().scope(work)
 }
 
 /// Says that another process has refused what the call that is being handled asked for, and has a line of its own.

@@ -5,6 +5,7 @@
 
 mod accept;
 mod limits;
+mod pages;
 mod stream;
 mod web;
 
@@ -32,6 +33,8 @@ use tower::{Service, ServiceBuilder};
 
 use self::accept::{Addresses, ConnectionAcceptor};
 pub use self::limits::ServerLimits;
+pub use self::pages::Pages;
+use self::pages::WithPages;
 pub use self::web::{NoOrigin, Origin};
 use crate::grpc::deadline::InTime;
 use crate::grpc::pace::{Paced, Traffic};
@@ -147,18 +150,25 @@ pub struct GrpcServer {
     limits: ServerLimits,
     stats: Arc<ServerStats>,
     web_origins: Vec<Origin>,
+    pages: Option<Pages>,
 }
 
 impl GrpcServer {
     /// A server with the given certificates and bounds.
     pub fn new(tls: Arc<LiveTls>, limits: ServerLimits) -> Self {
-        Self { tls, limits, stats: Arc::default(), web_origins: Vec::new() }
+        Self { tls, limits, stats: Arc::default(), web_origins: Vec::new(), pages: None }
     }
 
     /// Also serves gRPC-Web, over HTTP/2 and HTTP/1.1, for pages of these origins; without any it does not.
     #[must_use]
     pub fn with_web(self, web_origins: Vec<Origin>) -> Self {
         Self { web_origins, ..self }
+    }
+
+    /// Passes GET and HEAD requests to `pages`, and serves gRPC-Web for them.
+    #[must_use]
+    pub fn with_pages(self, pages: Option<Pages>) -> Self {
+        Self { pages, ..self }
     }
 
     /// Counts what it sees in `stats`, where other servers of the process may count too.
@@ -193,13 +203,15 @@ impl GrpcServer {
         let _close_on_drop = closing.clone().drop_guard();
         // One place: a connection that is ready waits here until tonic takes it, which is at once.
         let (ready, incoming) = mpsc::channel(1);
-        let for_web = !self.web_origins.is_empty();
+        let is_cross_origin = !self.web_origins.is_empty();
+        let for_web = is_cross_origin || self.pages.is_some();
         let service = ServiceBuilder::new()
             .map_request(with_connect_info)
             // Outside of all that may refuse a call: a page cannot read a refusal without leave.
-            .option_layer(for_web.then(|| web::leave_for(&self.web_origins)))
+            .option_layer(is_cross_origin.then(|| web::leave_for(&self.web_origins)))
             .layer_fn(|inner| InTime::new(inner, limits.request_timeout))
             .layer_fn(Paced::new)
+            .layer_fn(|calls| WithPages { calls, pages: self.pages.clone() })
             .option_layer(for_web.then(GrpcWebLayer::new))
             .layer_fn(CallsOnly)
             .service(service);
@@ -261,12 +273,17 @@ fn tonic_server(limits: &ServerLimits) -> Server {
         .concurrency_limit_per_connection(
             usize::try_from(limits.requests_per_connection_max).unwrap_or(usize::MAX),
         )
-        .trace_fn(|request| tracing::info_span!("rpc", path = request.uri().path()));
+        .trace_fn(|request| tracing::info_span!("rpc", path = logged_path(request)));
     match limits.connection_age_max {
         // Without a grace tonic closes gracefully at that age; with one it only cuts off, later.
         Some(age) => server.max_connection_age(age),
         None => server,
     }
+}
+
+/// The path of a download link is a secret.
+fn logged_path<B>(request: &Request<B>) -> &str {
+    Some(request.uri().path()).filter(|path| !path.starts_with("/content/")).unwrap_or("/content")
 }
 
 /// Puts what tonic's own accessors look for beside our own.

@@ -260,6 +260,11 @@ impl Call {
         if let Some(span) = &self.span {
             span.end(code);
         }
+        let abandoned =
+            || (Event { code: Some(code_name(code)), ..event.clone() }, self.watch.audit.clone());
+        if self.note.keep_if_held(abandoned) {
+            return;
+        }
         let noted = self.note.take();
         let reason = status.and_then(reason_of).map(|reason| reason.code);
         if let Some(reason) = &reason {
@@ -269,6 +274,8 @@ impl Call {
         if code == Code::Ok && is_routine {
             return;
         }
+        // A stream that was being served was allowed, even if its client ends it.
+        let is_served = code == Code::Cancelled && self.answered.is_some();
         let took = self.answered.unwrap_or(took);
         let event = Event {
             subject: noted.subject,
@@ -277,7 +284,7 @@ impl Call {
             micros: u64::try_from(took.as_micros()).unwrap_or(u64::MAX),
             part: noted.is_decided_elsewhere,
             is_routine,
-            decision: decision_of(code),
+            decision: if is_served { Decision::Allowed } else { decision_of(code) },
             ..event
         };
         if noted.acts.is_empty() {

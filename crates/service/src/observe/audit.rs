@@ -89,7 +89,7 @@ pub struct Event {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// Another process decides, and has a line of its own.
-    #[serde(skip_serializing_if = "is_false")]
+    #[serde(skip_serializing_if = "is_default")]
     pub part: bool,
     /// Processes call each other so all the time: of interest elsewhere only where the caller had no right to it.
     #[serde(skip)]
@@ -105,6 +105,9 @@ pub struct Subject {
     /// The user.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub principal: Option<String>,
+    /// The user whose account a login attempt or a revoked session is for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
     /// What the call is about, where that is no object with an id: a user's name, or how many of what.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
@@ -135,6 +138,39 @@ pub struct Objects {
     /// For whom they are from then on.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
     pub people: Vec<[u8; 16]>,
+    /// Access that was added or changed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub granted: Vec<Grant>,
+    /// Users and groups whose access was revoked.
+    #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
+    pub revoked: Vec<[u8; 16]>,
+    /// The user operation that the action is part of, if that has another name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub operation: Option<&'static str>,
+    /// The number of old files that were overwritten, replaced or removed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub aged: u32,
+    /// The number of files that were listed with their versions, or that a client reports.
+    #[serde(skip_serializing_if = "is_default")]
+    pub files: u32,
+    /// The first of the listed files, which identifies the page.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_id")]
+    pub first: Option<[u8; 16]>,
+    /// The revision that a client's report refers to.
+    #[serde(skip_serializing_if = "is_default")]
+    pub revision: u64,
+}
+
+/// One entry of an access list.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize)]
+pub struct Grant {
+    /// The ID of the user or group.
+    pub principal: String,
+    /// The name of the role.
+    pub role: &'static str,
+    /// The expiry, in ms since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub until_ms: Option<u64>,
 }
 
 /// One kind of thing that a call did, or was to do.
@@ -169,10 +205,8 @@ fn ids<S: Serializer>(ids: &[[u8; 16]], to: S) -> Result<S::Ok, S::Error> {
     to.collect_seq(ids.iter().map(hex::encode))
 }
 
-// It is what serde calls it with.
-#[allow(clippy::trivially_copy_pass_by_ref)]
-const fn is_false(value: &bool) -> bool {
-    !*value
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// What only the one who handles a call knows of it. It is among the request's extensions.
@@ -187,6 +221,10 @@ pub(crate) struct Noted {
     pub(crate) is_denied: bool,
     /// Another process has decided, and written it down.
     pub(crate) is_decided_elsewhere: bool,
+    /// The handler's work continues even if the caller leaves.
+    is_held: bool,
+    /// The event of a call whose caller has left meanwhile, and where to write it.
+    abandoned: Option<(Event, AuditLog)>,
 }
 
 impl Note {
@@ -212,6 +250,32 @@ impl Note {
     /// Another process has decided about the call, and has a line of its own.
     pub fn decided_elsewhere(&self) {
         self.with(|noted| noted.is_decided_elsewhere = true);
+    }
+
+    /// Delays the call's events until [`Self::release`] if the caller leaves. Cancelling a call must not hide what it did.
+    pub fn hold(&self) {
+        self.with(|noted| noted.is_held = true);
+    }
+
+    /// Ends a hold. `is_decided` says whether the acts have their outcomes.
+    pub fn release(&self, is_decided: bool) {
+        self.with(|noted| {
+            noted.is_held = false;
+            let Some((event, log)) = noted.abandoned.take() else { return };
+            for Act { action, decision, reason, objects } in noted.acts.drain(..) {
+                let decision = if is_decided { decision } else { Decision::Failed };
+                let (action, reason, subject) =
+                    (action.into(), reason.map(str::to_owned), noted.subject.clone());
+                log.write(Event { action, decision, reason, subject, objects, ..event.clone() });
+            }
+        });
+    }
+
+    /// Keeps the event of a call that has ended, if the note is held.
+    pub(crate) fn keep_if_held(&self, event: impl FnOnce() -> (Event, AuditLog)) -> bool {
+        let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        noted.abandoned = noted.is_held.then(event);
+        noted.is_held
     }
 
     pub(crate) fn take(&self) -> Noted {

@@ -153,5 +153,32 @@ async fn a_stream_counts_when_it_ends() {
     .await;
     let codes: Vec<_> = lines.iter().map(|line| line["code"].as_str().unwrap()).collect();
     assert_eq!(codes, ["UNAVAILABLE", "CANCELLED"]);
-    assert!(lines.iter().all(|line| line["decision"] == "failed"));
+    let decisions: Vec<_> = lines.iter().map(|line| line["decision"].as_str().unwrap()).collect();
+    assert_eq!(decisions, ["failed", "allowed"], "a client may end a stream that is being served");
+}
+
+/// A caller must not be able to hide a change by cancelling the call.
+#[tokio::test]
+async fn work_that_outlives_its_call_is_logged_with_its_outcome() {
+    let (lines, _) = watched(async |mut service| {
+        let call = service.watch.begun(&mut request("/a.B/Slow").body(Body::empty()).unwrap());
+        let note = call.1.note.clone();
+        note.hold();
+        drop(call);
+        let objects = Objects { ids: vec![[7; 16]], ..Objects::default() };
+        note.acts(vec![Act {
+            action: "remove",
+            decision: Decision::Allowed,
+            reason: None,
+            objects,
+        }]);
+        note.release(true);
+        service.ready().await.unwrap();
+    })
+    .await;
+    let told: Vec<_> = lines
+        .iter()
+        .map(|line| ["action", "decision", "code"].map(|key| line[key].as_str().unwrap()))
+        .collect();
+    assert_eq!(told, [["remove", "allowed", "CANCELLED"]]);
 }

@@ -68,9 +68,16 @@ impl Folding {
         self.since = now;
         self.refusals.clear();
         self.refusals_of_all = 0;
-        let kinds = self.kinds.drain().filter_map(|(_, Folded { latest, count })| {
-            let count = Some(count).filter(|count| *count > 1);
-            latest.map(|latest| Event { count, ..latest })
+        let counted = self.take_counted();
+        self.kinds.clear();
+        counted
+    }
+
+    /// What has been counted so far. The window continues, with its limits.
+    pub(super) fn take_counted(&mut self) -> Vec<Event> {
+        let kinds = self.kinds.values_mut().filter_map(|Folded { latest, count }| {
+            let count = Some(std::mem::take(count)).filter(|count| *count > 1);
+            latest.take().map(|latest| Event { count, ..latest })
         });
         kinds.collect()
     }

@@ -9,6 +9,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use prometheus::{IntCounter, IntCounterVec};
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use super::file::{FILE_BYTES_MAX, Writer};
@@ -54,14 +55,22 @@ pub(crate) struct Sinks {
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     queue: Arc<Queue>,
+    outbox: Outbox,
     lost: IntCounter,
     /// Those that were lost since the thread last looked.
     lost_lately: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
+enum Queued {
+    Event(Box<Event>),
+    /// Answered when all earlier events are in the outbox.
+    Flush(oneshot::Sender<()>),
+}
+
+#[derive(Debug)]
 struct Queue {
-    events: Option<SyncSender<Event>>,
+    events: Option<SyncSender<Queued>>,
     writer: Option<JoinHandle<()>>,
 }
 
@@ -81,19 +90,35 @@ impl AuditLog {
         let (lost, lost_lately) = (sinks.lost.clone(), Arc::<AtomicU64>::default());
         let file = path.map(|path| Writer::open(path, FILE_BYTES_MAX, lost.clone())).transpose()?;
         let (events, queue) = sync_channel(QUEUE_EVENTS);
-        let folding = Folding::new(Instant::now());
+        let (folding, outbox) = (Folding::new(Instant::now()), sinks.outbox.clone());
         let worker = Worker { file, sinks, folding, lost_lately: Arc::clone(&lost_lately) };
         let writer = Some(spawn_thread("audit", move || worker.run(&queue))?);
-        Ok(Self { queue: Arc::new(Queue { events: Some(events), writer }), lost, lost_lately })
+        Ok(Self {
+            queue: Arc::new(Queue { events: Some(events), writer }),
+            outbox,
+            lost,
+            lost_lately,
+        })
     }
 
     /// Writes an event, or counts it as lost.
     pub fn write(&self, event: Event) {
         let queue = self.queue.events.as_ref();
-        if queue.is_none_or(|queue| queue.try_send(event).is_err()) {
+        if queue.is_none_or(|queue| queue.try_send(Queued::Event(Box::new(event))).is_err()) {
             self.lost.inc();
             self.lost_lately.fetch_add(1, Ordering::Relaxed);
         }
+    }
+
+    /// Waits until the events written so far are in the cluster's log. The caller must bound the wait.
+    pub async fn flush(&self) {
+        let (done, flushed) = oneshot::channel();
+        let queue = self.queue.events.as_ref();
+        // If the queue is full, events are being lost anyway.
+        if queue.is_some_and(|queue| queue.try_send(Queued::Flush(done)).is_ok()) {
+            let _ = flushed.await;
+        }
+        self.outbox.flush().await;
     }
 }
 
@@ -122,6 +147,13 @@ impl Event {
         }
     }
 
+    /// Evidence that this process has against another server.
+    pub fn against_server(role: &'static str, action: &str, server: &[u8; 16]) -> Self {
+        let object = Some(format!("server {}", hex::encode(server)));
+        let subject = Subject { object, ..Subject::default() };
+        Self { subject, decision: Decision::Failed, ..Self::of_process(role, action) }
+    }
+
     fn counts(&self, collect: Collect) -> bool {
         match collect {
             _ if self.part || self.is_routine && self.decision != Decision::Denied => false,
@@ -145,13 +177,18 @@ struct Worker {
 }
 
 impl Worker {
-    fn run(mut self, queue: &Receiver<Event>) {
+    fn run(mut self, queue: &Receiver<Queued>) {
         let mut flush_at = Instant::now() + FLUSH_EVERY;
         loop {
             let event = queue.recv_timeout(flush_at.saturating_duration_since(Instant::now()));
             let is_over = matches!(event, Err(RecvTimeoutError::Disconnected));
-            if let Ok(event) = event {
-                self.take(event);
+            match event {
+                Ok(Queued::Event(event)) => self.take(*event),
+                Ok(Queued::Flush(done)) => {
+                    self.folding.take_counted().iter().for_each(|event| self.send(event));
+                    let _ = done.send(());
+                }
+                Err(_) => {}
             }
             let now = Instant::now();
             if is_over || now >= flush_at {

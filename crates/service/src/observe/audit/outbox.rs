@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use prometheus::{Gauge, IntCounter};
+use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -62,6 +63,9 @@ struct Waiting {
     queues: [Mutex<Queue>; 2],
     lost: IntCounter,
     clock_offset: Gauge,
+    /// Asks for a delivery before its turn.
+    hurry: Notify,
+    delivered: Notify,
 }
 
 #[derive(Debug)]
@@ -83,7 +87,8 @@ impl Outbox {
             let (lines, bytes, lost) = (VecDeque::new(), 0, 0);
             Mutex::new(Queue { run, first: 1, lines, bytes, lost })
         };
-        Self(Arc::new(Waiting { queues: [queue(), queue()], lost, clock_offset }))
+        let (hurry, delivered) = (Notify::new(), Notify::new());
+        Self(Arc::new(Waiting { queues: [queue(), queue()], lost, clock_offset, hurry, delivered }))
     }
 
     fn queue(&self, series: Series) -> MutexGuard<'_, Queue> {
@@ -122,6 +127,22 @@ impl Outbox {
         Series::ALL.iter().map(|series| self.queue(*series).bytes).sum()
     }
 
+    /// Waits until the lines that are waiting now have been delivered.
+    pub(super) async fn flush(&self) {
+        let ends = Series::ALL.map(|series| {
+            let queue = self.queue(series);
+            (series, queue.first + queue.lines.len() as u64)
+        });
+        loop {
+            let delivered = self.0.delivered.notified();
+            if ends.iter().all(|(series, end)| self.queue(*series).first >= *end) {
+                return;
+            }
+            self.0.hurry.notify_one();
+            delivered.await;
+        }
+    }
+
     /// What is sent next; it waits on until it is [taken out](Self::sent).
     fn next(&self) -> Vec<Batch> {
         let batch = |series: Series| {
@@ -147,6 +168,7 @@ impl Outbox {
                 queue.first += 1;
             }
         }
+        self.0.delivered.notify_waiters();
     }
 
     /// Sends what waits again and again until `stop`, and once more then. `send` gives the time by the clock of whoever took
@@ -173,6 +195,7 @@ impl Outbox {
             tokio::select! {
                 () = stop.cancelled() => break,
                 _ = turn.tick() => {}
+                () = self.0.hurry.notified() => {}
             }
             loop {
                 let batches = self.next();
