@@ -4,6 +4,7 @@
 //! get a [seal](coffer_model::audit::SealChain), which every other member gets too: who changes lines later has to change
 //! them at all members. The format is specified in `docs/formats/audit.md`.
 
+pub(crate) mod detection;
 pub(crate) mod files;
 mod objects;
 mod repeats;
@@ -12,7 +13,7 @@ pub(crate) mod search;
 pub(crate) mod view;
 
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use coffer_service::observe::audit::{Batch, Series};
@@ -21,6 +22,7 @@ use serde_json::json;
 
 pub(crate) use self::objects::{completing, kind_name};
 
+use self::detection::Detection;
 use self::files::Files;
 use self::repeats::Repeats;
 use self::room::DiskRoom;
@@ -36,12 +38,29 @@ pub(crate) struct Events {
     changes: Mutex<Files>,
     room: Mutex<DiskRoom>,
     repeats: Mutex<Repeats>,
+    detection: Arc<Detection>,
+}
+
+/// The process that sent a batch, and when.
+pub(crate) struct Sender {
+    /// The process, by its certificate.
+    pub(crate) instance: String,
+    /// The time of sending, by its clock.
+    pub(crate) sent_ms: u64,
+    /// This member's Raft term when the batch arrived.
+    pub(crate) term: u64,
 }
 
 impl Events {
     /// Opens the log on the volume of a member, which is this process by its certificate. `lost` counts lines that cannot be
     /// written; the member goes on without them.
-    pub(crate) fn open(folder: &Path, instance: String, keep: Duration, lost: IntCounter) -> Self {
+    pub(crate) fn open(
+        folder: &Path,
+        instance: String,
+        keep: Duration,
+        lost: IntCounter,
+        detection: Arc<Detection>,
+    ) -> Self {
         let files = |series| Mutex::new(Files::open(folder, series, &instance, keep));
         Self {
             reads: files(Series::Reads),
@@ -50,6 +69,7 @@ impl Events {
             repeats: Mutex::default(),
             instance,
             lost,
+            detection,
         }
     }
 
@@ -61,33 +81,43 @@ impl Events {
         files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps lines of a process. What it has sent before, and did not hear that it came, is kept once.
-    pub(crate) fn append(&self, batch: &Batch, instance: &str, sent_ms: u64, now_ms: u64) {
+    /// Shows the lines of a process to the detector and stores them, once each. Detection continues on a full disk.
+    pub(crate) fn append(&self, batch: &Batch, sender: &Sender, now_ms: u64) {
         let has_room = self.room.lock().unwrap_or_else(PoisonError::into_inner).has(batch.series);
-        let mut repeats = self.repeats.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = repeats.known_of(instance, batch);
-        drop(repeats);
-        let lines = batch.lines.get(known..).unwrap_or_default();
-        if !has_room {
-            self.lost.inc_by(u64::try_from(lines.len()).unwrap_or(0));
-            return;
+        let continuation = self
+            .repeats
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .follow(sender, batch, now_ms);
+        let instance = &sender.instance;
+        if continuation.has_gap {
+            self.detection.note_gap(instance);
         }
-        let late_ms = i128::from(now_ms) - i128::from(sent_ms);
-        let late = (late_ms.abs() > LATE_MS_MIN).then_some(late_ms);
+        let late_ms = i128::from(now_ms) - i128::from(sender.sent_ms);
+        let late = if late_ms.abs() > LATE_MS_MIN {
+            format!(",\"late_ms\":{late_ms}")
+        } else {
+            String::new()
+        };
         let mut files = self.files(batch.series);
-        for (number, line) in (batch.first..).zip(&batch.lines).skip(known) {
+        for (number, line) in (batch.first..).zip(&batch.lines).skip(continuation.repeated) {
             // A line is one JSON object, whoever sends it.
             let Some(open) = line.strip_suffix(b"}").filter(|line| !line.contains(&b'\n')) else {
                 continue;
             };
-            let late = late.map(|late| format!(",\"late_ms\":{late}")).unwrap_or_default();
             let rest = format!(
                 "{late},\"instance\":\"{instance}\",\"seq\":\"{:08}-{number}\"}}",
                 batch.run
             );
-            self.judge(&mut files, [open, rest.as_bytes()].concat().as_slice(), now_ms);
+            let line = [open, rest.as_bytes()].concat();
+            self.detection.observe(&line, now_ms);
+            if has_room {
+                self.judge(&mut files, &line, now_ms);
+            } else {
+                self.lost.inc();
+            }
         }
-        if files.flush().is_err() {
+        if has_room && files.flush().is_err() {
             self.lost.inc();
         }
     }

@@ -50,10 +50,38 @@ pub struct Config {
     pub wait_until_named: bool,
     /// `audit.keep`: Retention of the cluster audit log, space permitting.
     pub audit_keep: Duration,
+    /// The `detection` table.
+    pub detection: DetectionConfig,
     /// The `timing` table.
     pub timing: Timing,
     /// The `log` table.
     pub log: LogLimits,
+}
+
+/// Attack detection. Set it alike on all members: the leader's settings apply.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DetectionConfig {
+    /// `detection.enabled`: Apply the [detection rules](detection.md) to audit events.
+    pub enabled: bool,
+    /// `detection.mass_read_files`: Files that a user must read in ten minutes to raise `mass_read`.
+    pub mass_read_files: u64,
+    /// `detection.mass_change_files`: Old files that a user must change in ten minutes to raise `mass_change`.
+    pub mass_change_files: u64,
+    /// `detection.aged_after`: Age from which a file counts as old.
+    pub aged_after: Duration,
+    /// `detection.assess_delay`: Time from startup to the first check whether an assessment is due, and between checks.
+    pub assess_delay: Duration,
+}
+
+impl DetectionConfig {
+    /// The defaults.
+    pub const STANDARD: Self = Self {
+        enabled: true,
+        mass_read_files: 10_000,
+        mass_change_files: 500,
+        aged_after: Duration::from_secs(86_400),
+        assess_delay: Duration::from_secs(600),
+    };
 }
 
 /// How long the Raft log may become before the older half of it is removed. What is kept is what a member
@@ -131,6 +159,7 @@ impl Config {
             audit_keep: reader.table("audit", |audit| {
                 audit.duration_ms("keep", DAY_MS..=3650 * DAY_MS, 90 * DAY_MS)
             }),
+            detection: reader.table("detection", read_detection),
             timing: reader.table("timing", read_timing),
             log: reader.table("log", |log| LogLimits {
                 entries_max: log.u64_in(
@@ -162,8 +191,34 @@ fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }
 
+fn ms(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+fn read_detection(detection: &Reader<'_>) -> DetectionConfig {
+    let standard = DetectionConfig::STANDARD;
+    DetectionConfig {
+        enabled: detection.bool_or("enabled", true),
+        mass_read_files: detection.u64_in(
+            "mass_read_files",
+            100..=100_000,
+            standard.mass_read_files,
+        ),
+        mass_change_files: detection.u64_in(
+            "mass_change_files",
+            20..=10_000,
+            standard.mass_change_files,
+        ),
+        aged_after: detection.duration_ms("aged_after", 0..=365 * DAY_MS, ms(standard.aged_after)),
+        assess_delay: detection.duration_ms(
+            "assess_delay",
+            1000..=DAY_MS,
+            ms(standard.assess_delay),
+        ),
+    }
+}
+
 fn read_timing(timing: &Reader<'_>) -> Timing {
-    let ms = |default: Duration| u64::try_from(default.as_millis()).unwrap_or(u64::MAX);
     let standard = Timing::STANDARD;
     let read = Timing {
         heartbeat: timing.duration_ms("heartbeat", 10..=10_000, ms(standard.heartbeat)),
@@ -207,6 +262,7 @@ mod tests {
         assert_eq!((config.timing, config.log), (Timing::STANDARD, LogLimits::STANDARD));
         assert!(!config.bootstrap && config.health_listen.is_none());
         assert_eq!(config.audit_keep, Duration::from_secs(90 * 86_400));
+        assert_eq!(config.detection.thresholds(), coffer_detect::Thresholds::STANDARD);
         assert_eq!(config.store_dir(), Path::new("data/raft"));
     }
 

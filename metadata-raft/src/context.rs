@@ -291,12 +291,25 @@ pub(crate) fn authorised(
     note: &Note,
 ) -> Result<PrincipalId, Status> {
     note.add(|subject| subject.session = Some(proof.certificate.as_hash().to_string()));
-    let principal =
-        query::session(tables, &proof.certificate, &proof.key).map_err(store_failed)?.ok_or_else(
-            || session_refused("SESSION_CLOSED", "session expired or revoked; log in again"),
-        )?;
+    let Some(principal) =
+        query::session(tables, &proof.certificate, &proof.key).map_err(store_failed)?
+    else {
+        let revoked = query::revoked_session(tables, &proof.certificate).map_err(store_failed)?;
+        if let Some(certificate) = revoked.filter(|certificate| certificate.key == proof.key) {
+            note_revoked(note, certificate.principal);
+        }
+        return Err(session_refused("SESSION_CLOSED", "session expired or revoked; log in again"));
+    };
     note.add(|subject| subject.principal = Some(principal.to_string()));
     Ok(principal)
+}
+
+/// Records that a revoked session, or the password of a suspended user, was used.
+pub(crate) fn note_revoked(note: &Note, user: PrincipalId) {
+    note.add(|subject| {
+        subject.account = Some(user.to_string());
+        subject.detail = Some(coffer_detect::marks::REVOKED.to_owned());
+    });
 }
 
 fn session_refused(reason: &'static str, text: &str) -> Status {

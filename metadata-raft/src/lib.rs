@@ -19,5 +19,5 @@ mod threads;
 
 pub use crate::cluster::group::{GroupError, ROLE, member_id};
 pub use crate::storage::store::StoreError;
-pub use config::{Config, LogLimits, Timing, read_config};
+pub use config::{Config, DetectionConfig, LogLimits, Timing, read_config};
 pub use member::{MemberError, run};

@@ -4,6 +4,7 @@
 //! member takes no more work, lets a successor take the lead, stops, and syncs what it has. A store
 //! that failed ends the member at once; the next start recovers from the log.
 
+mod detection;
 mod error;
 mod leading;
 pub(crate) mod metrics;
@@ -21,6 +22,7 @@ use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
 use coffer_model::signing::Signer;
 use coffer_proto::internal::MemberStage;
+use coffer_proto::internal::audit_sync_service_server::AuditSyncServiceServer;
 use coffer_proto::internal::join_service_server::JoinServiceServer;
 use coffer_proto::v1::audit_service_server::AuditServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
@@ -45,6 +47,7 @@ pub use self::error::MemberError;
 use self::leading::Leading;
 use self::open::Opened;
 use self::upkeep::{collect_garbage, sweep, sync_mark};
+use crate::audit::detection::Detection;
 use crate::audit::{self, Events};
 use crate::cluster::clock::Clock;
 use crate::cluster::group::{Group, ROLE, Records, member_id};
@@ -75,6 +78,7 @@ use crate::storage::machine::{Machine, PreparedCache};
 use crate::storage::store::{Store, StoreError};
 use crate::storage::truncation::{LogPolicy, Sent, Truncation};
 use crate::storage::types::Raft;
+use crate::tasks::detection::{assess_weekly, exchange};
 use crate::tasks::duties::Duties;
 use crate::tasks::election::{self, HandOver};
 use crate::tasks::membership::Following;
@@ -88,7 +92,9 @@ const BACKLOG: u32 = 1024;
 /// How long the database may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Calls by which members keep each other up to date, and nodes themselves.
-const QUIET: [&str; 17] = [
+const QUIET: [&str; 19] = [
+    "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
+    "/coffer.internal.v1.AuditSyncService/FlushEvents",
     "/coffer.internal.v1.MemberService/AppendEvents",
     "/coffer.internal.v1.MemberService/Greet",
     "/coffer.internal.v1.MemberService/Append",
@@ -317,7 +323,7 @@ impl Running {
             audit_log: config.audit_log.as_deref(),
             quiet: &QUIET,
             collect,
-            complete: Some(audit::completing(&store)),
+            complete: Some(audit::completing(&store, config.detection.aged_after)),
             ..WatchOptions::new(ROLE)
         })?
         .with_actions(acts::actions());
@@ -325,7 +331,16 @@ impl Running {
         let folder = config.data_dir.join(audit::FOLDER);
         let instance = group.identity.process_id().to_string();
         let lost = metrics.lost_events().clone();
-        let events = Arc::new(Events::open(&folder, instance, config.audit_keep, lost));
+        let detection =
+            Arc::new(Detection::open(&config.data_dir, config.detection, watch.audit()));
+        detection::show(&metrics, &detection).map_err(WatchError::from)?;
+        let events = Arc::new(Events::open(
+            &folder,
+            instance,
+            config.audit_keep,
+            lost,
+            Arc::clone(&detection),
+        ));
         let health = Health::new().await.with_metrics(Arc::clone(&metrics));
         let volume = Some(config.data_dir.clone());
         let process =
@@ -354,6 +369,8 @@ impl Running {
             reads: reads.clone(),
             guesses: Arc::clone(&guesses),
             folder,
+            log: watch.audit(),
+            detection: Arc::clone(&detection),
         };
         let cluster = Cluster {
             context: context.clone(),
@@ -380,7 +397,8 @@ impl Running {
         let services =
             routes(directory, login.clone(), cluster, internal, snapshots, admin, &health)
                 .add_service(JoinServiceServer::new(join))
-                .add_service(AuditServiceServer::new(audit))
+                .add_service(AuditServiceServer::new(audit.clone()))
+                .add_service(AuditSyncServiceServer::new(audit))
                 .add_service(PeersServiceServer::new(peers));
 
         let stop_serving = CancellationToken::new();
@@ -409,6 +427,9 @@ impl Running {
             tasks.spawn("audit events", delivered);
         }
         if collect != Collect::Nothing {
+            let exchanging = exchange(Arc::clone(&detection), context.clone(), tasks.token());
+            tasks.spawn("detection records", exchanging);
+            tasks.spawn("assessment", assess_weekly(detection, context.clone(), tasks.token()));
             let sealing =
                 crate::tasks::audit::seal_each_minute(events, context.clone(), tasks.token());
             tasks.spawn("seals", sealing);
@@ -442,7 +463,8 @@ impl Running {
         figures::show(&metrics, &context.leadership, &log_of_metrics, &store)
             .map_err(WatchError::from)?;
         figures::show_queues(&metrics, &leading.reads, &proposer);
-        let of_leader = figures::OfLeader::new(&metrics).map_err(WatchError::from)?;
+        let of_leader =
+            figures::OfLeader::new(&metrics, watch.audit()).map_err(WatchError::from)?;
         let looking = of_leader.watch(
             context.clone(),
             leading.reads.clone(),

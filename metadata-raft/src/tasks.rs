@@ -1,8 +1,10 @@
 //! Background tasks of a member.
 
 pub(crate) mod audit;
+pub(crate) mod detection;
 pub(crate) mod duties;
 pub(crate) mod election;
 pub(crate) mod membership;
 pub(crate) mod probe;
+mod retention;
 pub(crate) mod voting;

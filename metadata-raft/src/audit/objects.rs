@@ -1,17 +1,25 @@
-//! To which home the objects of an event belong, and what they are: added beside the calls, by the thread that writes.
+//! Adds what the store knows about an event's objects: their home, kind and age. This runs on the audit thread, so no call
+//! waits for it.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
 
-use coffer_metadata_core::query;
+use coffer_metadata_core::{TableError, query};
 use coffer_model::id::InodeId;
 use coffer_model::object::Kind;
-use coffer_service::observe::audit::{Complete, Event, Objects};
+use coffer_model::time::LogTime;
+use coffer_service::observe::audit::{Complete, Decision, Event, Objects};
 
 use crate::storage::store::{Store, View};
 
 /// Objects that are remembered; they are looked up again and again, and never change.
 const KNOWN_MAX: usize = 16 * 1024;
+/// Rows that are read to count the files in a removed directory.
+const TREE_ROWS_MAX: usize = 1000;
+/// After this many such rows in a second, each directory gets only a few, so that removals cannot stall the audit log.
+const TREE_ROWS_PER_SECOND: usize = 50_000;
+const TREE_ROWS_MIN: usize = 16;
 
 /// How things are called that a path leads to.
 pub(crate) const fn kind_name(kind: Kind) -> &'static str {
@@ -24,48 +32,137 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// Completes the events of a member with this store.
-pub(crate) fn completing(store: &Arc<Store>) -> Complete {
-    // The member waits at its end until nobody has the store any more.
-    let store = Arc::downgrade(store);
-    let mut known = HashMap::new();
-    Box::new(move |event| complete(&store, &mut known, event))
+/// Completes the events of a member with this store. A file is old once it has existed for `aged_after`.
+pub(crate) fn completing(store: &Arc<Store>, aged_after: Duration) -> Complete {
+    let mut completer = Completer {
+        // The member waits at its end until nobody has the store any more.
+        store: Arc::downgrade(store),
+        known: HashMap::new(),
+        aged_after_ms: u64::try_from(aged_after.as_millis()).unwrap_or(u64::MAX),
+        tree_rows: (Instant::now(), 0),
+    };
+    Box::new(move |event| completer.complete(event))
 }
 
-type Known = HashMap<[u8; 16], (Option<[u8; 16]>, Option<&'static str>)>;
+struct Completer {
+    store: Weak<Store>,
+    known: HashMap<InodeId, (InodeId, Kind)>,
+    aged_after_ms: u64,
+    /// The start of the current second, and the rows read in it.
+    tree_rows: (Instant, usize),
+}
 
-fn complete(store: &Weak<Store>, known: &mut Known, event: Event) -> Vec<Event> {
-    let mut view = None;
-    let mut look = |id: &[u8; 16]| {
-        if let Some(found) = known.get(id) {
-            return *found;
+/// A view of the store that is taken on first use.
+struct LazyView(Weak<Store>, Option<View>);
+
+impl LazyView {
+    fn get(&mut self) -> Option<&View> {
+        if self.1.is_none() {
+            self.1 = self.0.upgrade().map(|store| View::of(&store));
         }
-        let view = view.get_or_insert_with(|| store.upgrade().map(|store| View::of(&store)));
-        let found = view
-            .as_ref()
-            .and_then(|view| query::belongs_to(view, &InodeId::from_bytes(*id)).ok().flatten());
-        let Some((home, kind)) = found else { return (None, None) };
-        if known.len() >= KNOWN_MAX {
-            known.clear();
+        self.1.as_ref()
+    }
+}
+
+impl Completer {
+    fn complete(&mut self, mut event: Event) -> Vec<Event> {
+        let mut view = LazyView(Weak::clone(&self.store), None);
+        let ids = std::mem::take(&mut event.objects.ids);
+        let within = event.objects.within.map(InodeId::from_bytes);
+        let is_allowed = event.decision == Decision::Allowed;
+        let publication = match &*event.action {
+            "create" | "rename" | "move" | "undelete" => Some("publish"),
+            "remove" => Some("unpublish"),
+            _ => None,
+        };
+        if let (Some(operation), Some(within)) = (publication, within)
+            && view.get().is_some_and(|view| query::is_public(view, &within).unwrap_or(false))
+        {
+            event.objects.operation = Some(operation);
         }
-        let found = (Some(*home.as_bytes()), Some(kind_name(kind)));
-        known.insert(*id, found);
-        found
-    };
-    // One line has only objects of one home and kind.
-    let mut groups: Vec<Objects> = Vec::new();
-    for id in &event.objects.ids {
-        let (home, what) = look(id);
-        // What was not made has no home, and the directory where it would have been has.
-        let home = home.or_else(|| look(event.objects.within.as_ref()?).0);
-        let what = event.objects.what.or(what);
-        match groups.iter_mut().find(|group| (group.home, group.what) == (home, what)) {
-            Some(group) => group.ids.push(*id),
-            None => {
-                let ids = vec![*id];
-                groups.push(Objects { home, what, ids, ..event.objects.clone() });
+        // One line has only objects of one home and kind that are either all old or all new.
+        let mut groups: Vec<Objects> = Vec::new();
+        for id in ids {
+            let inode = InodeId::from_bytes(id);
+            let found = self.look_up(&mut view, inode);
+            // What was not made has no home, and the directory where it would have been has.
+            let home = found.or_else(|| self.look_up(&mut view, within?));
+            let home = home.map(|(home, _)| *home.as_bytes());
+            let what = event.objects.what.or(found.map(|(_, kind)| kind_name(kind)));
+            let aged = match (&*event.action, found) {
+                (action @ ("commit" | "remove" | "rename" | "move"), Some((_, kind)))
+                    if is_allowed =>
+                {
+                    view.get()
+                        .and_then(|view| self.aged(view, action, inode, kind).ok())
+                        .unwrap_or(0)
+                }
+                _ => 0,
+            };
+            let is_alike = |group: &&mut Objects| {
+                (group.home, group.what, group.aged > 0) == (home, what, aged > 0)
+            };
+            match groups.iter_mut().find(is_alike) {
+                Some(group) => {
+                    group.ids.push(id);
+                    group.aged += aged;
+                }
+                None => groups.push(Objects {
+                    home,
+                    what,
+                    aged,
+                    ids: vec![id],
+                    ..event.objects.clone()
+                }),
             }
         }
+        groups.into_iter().map(|objects| Event { objects, ..event.clone() }).collect()
     }
-    groups.into_iter().map(|objects| Event { objects, ..event.clone() }).collect()
+
+    fn look_up(&mut self, view: &mut LazyView, inode: InodeId) -> Option<(InodeId, Kind)> {
+        if let Some(found) = self.known.get(&inode) {
+            return Some(*found);
+        }
+        let found = query::belongs_to(view.get()?, &inode).ok()??;
+        if self.known.len() >= KNOWN_MAX {
+            self.known.clear();
+        }
+        self.known.insert(inode, found);
+        Some(found)
+    }
+
+    /// The number of old files that an op overwrote, replaced or removed.
+    fn aged(
+        &mut self,
+        view: &View,
+        action: &str,
+        inode: InodeId,
+        kind: Kind,
+    ) -> Result<u32, TableError> {
+        let now_ms = query::log_time(view)?.unix_ms();
+        let cutoff = LogTime::from_unix_ms(now_ms.saturating_sub(self.aged_after_ms));
+        let file = match (action, kind) {
+            ("remove", Kind::Directory) => return self.aged_below(view, inode, cutoff),
+            (_, Kind::Directory) => None,
+            ("rename" | "move", _) => query::replaced_by(view, &inode)?,
+            _ => Some(inode),
+        };
+        file.map_or(Ok(0), |file| query::existed_at(view, &file, cutoff).map(u32::from))
+    }
+
+    fn aged_below(
+        &mut self,
+        view: &View,
+        directory: InodeId,
+        cutoff: LogTime,
+    ) -> Result<u32, TableError> {
+        if self.tree_rows.0.elapsed() >= Duration::from_secs(1) {
+            self.tree_rows = (Instant::now(), 0);
+        }
+        let rows_max =
+            if self.tree_rows.1 < TREE_ROWS_PER_SECOND { TREE_ROWS_MAX } else { TREE_ROWS_MIN };
+        let (files, rows) = query::files_below_since(view, &directory, cutoff, rows_max)?;
+        self.tree_rows.1 += rows;
+        Ok(files)
+    }
 }

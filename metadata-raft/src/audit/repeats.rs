@@ -1,35 +1,58 @@
-//! Which lines of which process have come already: one that did not hear so sends them again.
+//! Follows the event numbers of each process. A process repeats lines if it missed the acknowledgement, and never skips any.
 
 use std::collections::HashMap;
 
 use coffer_service::observe::audit::{Batch, Series};
 
+use super::Sender;
+
 /// Runs of processes that are remembered; those that were silent for longest are forgotten.
 const RUNS_MAX: usize = 4096;
+/// For this long after a change of leader, the previous one may still accept lines, which leaves a harmless gap here.
+const SETTLE_MS: u64 = 60_000;
 
 /// The next number of each run.
 #[derive(Default)]
 pub(super) struct Repeats {
-    next: HashMap<(String, Series, u32), (u64, u64)>,
+    runs: HashMap<(String, Series, u32), Run>,
     /// Counts up, to know who was silent for longest.
     turn: u64,
 }
 
+struct Run {
+    next: u64,
+    turn: u64,
+    /// The Raft term of its last batch, and when the first batch of that term arrived.
+    term: u64,
+    since_ms: u64,
+}
+
+/// How a batch continues the earlier ones.
+pub(super) struct Continuation {
+    /// Lines at its start that have arrived before.
+    pub(super) repeated: usize,
+    /// Whether lines before it are missing although this member was the leader throughout.
+    pub(super) has_gap: bool,
+}
+
 impl Repeats {
-    /// How many lines of a batch have come already.
-    pub(super) fn known_of(&mut self, instance: &str, batch: &Batch) -> usize {
+    pub(super) fn follow(&mut self, sender: &Sender, batch: &Batch, now_ms: u64) -> Continuation {
         self.turn += 1;
-        if self.next.len() >= RUNS_MAX {
-            let mut turns: Vec<u64> = self.next.values().map(|(_, turn)| *turn).collect();
-            let (_, middle, _) = turns.select_nth_unstable(RUNS_MAX / 2);
-            let middle = *middle;
-            self.next.retain(|_, (_, turn)| *turn > middle);
+        if self.runs.len() >= RUNS_MAX {
+            let mut turns: Vec<u64> = self.runs.values().map(|run| run.turn).collect();
+            let middle = *turns.select_nth_unstable(RUNS_MAX / 2).1;
+            self.runs.retain(|_, run| run.turn > middle);
         }
-        let run = (instance.to_owned(), batch.series, batch.run);
-        let (next, turn) = self.next.entry(run).or_insert((batch.first, self.turn));
-        let known = usize::try_from(next.saturating_sub(batch.first)).unwrap_or(usize::MAX);
-        let end = batch.first + u64::try_from(batch.lines.len()).unwrap_or(0);
-        (*next, *turn) = ((*next).max(end), self.turn);
-        known.min(batch.lines.len())
+        let first = Run { next: batch.first, turn: 0, term: sender.term, since_ms: now_ms };
+        let run =
+            self.runs.entry((sender.instance.clone(), batch.series, batch.run)).or_insert(first);
+        if run.term != sender.term {
+            (run.term, run.since_ms) = (sender.term, now_ms);
+        }
+        let has_gap = batch.first > run.next && now_ms > run.since_ms.saturating_add(SETTLE_MS);
+        let repeated = usize::try_from(run.next.saturating_sub(batch.first)).unwrap_or(usize::MAX);
+        run.next = run.next.max(batch.first.saturating_add(batch.lines.len() as u64));
+        run.turn = self.turn;
+        Continuation { repeated: repeated.min(batch.lines.len()), has_gap }
     }
 }

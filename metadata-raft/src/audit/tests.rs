@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use coffer_model::audit::{EventQuery, SealChain};
 use coffer_model::hash::Hash;
+use coffer_service::grpc::watch::{Watch, WatchOptions};
 use coffer_service::observe::audit::{Batch, Series};
 use serde_json::Value;
 
@@ -12,14 +13,28 @@ use super::files::stored;
 use super::search::{Wanted, page};
 use super::view::{Sight, Viewer};
 use super::*;
+use crate::config::DetectionConfig;
 
 const GATEWAY: &str = "coffer://gateway/0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b0b";
 const MEMBER: &str = "coffer://metadata/01010101010101010101010101010101";
 const HOUR_MS: u64 = 3_600_000;
 
 fn open(folder: &Path) -> Events {
+    open_keeping(folder, Duration::from_secs(90 * 86_400))
+}
+
+fn open_keeping(folder: &Path, keep: Duration) -> Events {
     let lost = IntCounter::new("lost", "lost").unwrap();
-    Events::open(folder, MEMBER.to_owned(), Duration::from_secs(90 * 86_400), lost)
+    Events::open(folder, MEMBER.to_owned(), keep, lost, Arc::new(detection(folder)))
+}
+
+fn detection(folder: &Path) -> Detection {
+    let audit = Watch::start(WatchOptions::new("metadata")).unwrap().audit();
+    Detection::open(folder, DetectionConfig::STANDARD, audit)
+}
+
+fn gateway(sent_ms: u64) -> Sender {
+    Sender { instance: GATEWAY.to_owned(), sent_ms, term: 1 }
 }
 
 fn batch(series: Series, first: u64, times: impl IntoIterator<Item = u64>) -> Batch {
@@ -47,9 +62,9 @@ fn read(folder: &Path, series: &[Series], since_ms: u64, lines_max: usize) -> Ve
 fn lines_are_kept_once_and_given_in_their_order() {
     let dir = tempfile::tempdir().unwrap();
     let events = open(dir.path());
-    events.append(&batch(Series::Changes, 1, [100, 300]), GATEWAY, 400, 400);
-    events.append(&batch(Series::Changes, 1, [100, 300, 500]), GATEWAY, 500, 5_500);
-    events.append(&batch(Series::Reads, 1, [200]), GATEWAY, 500, 600);
+    events.append(&batch(Series::Changes, 1, [100, 300]), &gateway(400), 400);
+    events.append(&batch(Series::Changes, 1, [100, 300, 500]), &gateway(500), 5_500);
+    events.append(&batch(Series::Reads, 1, [200]), &gateway(500), 600);
     let all = read(dir.path(), &Series::ALL, 0, 2);
     let all: Vec<&Value> = all.iter().filter(|line| line["action"] != "seal").collect();
     let told: Vec<_> =
@@ -70,19 +85,19 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
     let dir = tempfile::tempdir().unwrap();
     let changes = &[Series::Changes];
     let events = open(dir.path());
-    events.append(&batch(Series::Changes, 1, [100]), GATEWAY, 100, 100);
+    events.append(&batch(Series::Changes, 1, [100]), &gateway(100), 100);
     assert_eq!(events.seal(150).len(), 1);
     assert!(events.seal(160).is_empty(), "there is nothing new");
     events.append_seals([&b"{\"time_ms\":170,\"action\":\"seal\"}"[..]].into_iter(), 170);
     assert!(events.seal(180).is_empty(), "seals of others would go to and fro for ever");
-    events.append(&batch(Series::Changes, 2, [200]), GATEWAY, 200, 200);
+    events.append(&batch(Series::Changes, 2, [200]), &gateway(200), 200);
     drop(events);
     let file = stored(dir.path(), Series::Changes).unwrap().pop().unwrap().path;
     let mut text = std::fs::read(&file).unwrap();
     text.extend_from_slice(b"{\"time_ms\":250,\"act");
     std::fs::write(&file, text).unwrap();
     let events = open(dir.path());
-    events.append(&batch(Series::Changes, 3, [300]), GATEWAY, 300, 300);
+    events.append(&batch(Series::Changes, 3, [300]), &gateway(300), 300);
     assert_eq!(events.seal(350).len(), 1);
 
     let text = std::fs::read_to_string(&file).unwrap();
@@ -106,15 +121,13 @@ fn the_chain_of_seals_goes_on_after_a_crash() {
 #[test]
 fn old_files_are_compressed_and_removed() {
     let dir = tempfile::tempdir().unwrap();
-    let lost = IntCounter::new("lost", "lost").unwrap();
-    let events = Events::open(dir.path(), MEMBER.to_owned(), Duration::from_secs(5 * 3600), lost);
+    let events = open_keeping(dir.path(), Duration::from_secs(5 * 3600));
     for hour in 1..=10 {
         let first = (hour - 1) * 1000 + 1;
         let times = (0..1000).map(|line| hour * HOUR_MS + line);
         events.append(
             &batch(Series::Changes, first, times),
-            GATEWAY,
-            hour * HOUR_MS,
+            &gateway(hour * HOUR_MS),
             hour * HOUR_MS,
         );
         events.seal(hour * HOUR_MS + 1000);
@@ -142,7 +155,7 @@ fn users_see_their_own_lines_and_little_of_others() {
         viewer: Viewer::User {
             principal: me.clone(),
             objects: ["user alice".to_owned(), "name 01".to_owned()],
-            home: home.clone(),
+            homes: vec![home.clone()],
         },
         query,
         person: None,
@@ -164,6 +177,46 @@ fn users_see_their_own_lines_and_little_of_others() {
     let elsewhere =
         json!({"principal": "ef", "home": "00", "ids": [home], "in": me, "action": "read"});
     assert_eq!(all.show(&line(elsewhere)), None);
+    let decoy =
+        json!({"principal": me, "home": home, "action": "watch_file", "decision": "allowed"});
+    assert_eq!(all.show(&line(decoy)), None);
     let refused = sight(EventQuery { refused: true, ..EventQuery::default() });
     assert_eq!(refused.show(&own), None);
+}
+
+/// Skipped numbers are suspicious only if no other member can have received those lines.
+#[test]
+fn a_gap_counts_only_under_one_settled_leader() {
+    let mut repeats = Repeats::default();
+    for (term, first, now_ms, has_gap) in [
+        (1, 1, 0, false),
+        (1, 5, 30_000, false),
+        (1, 6, 90_000, false),
+        (1, 6, 91_000, false),
+        (1, 9, 92_000, true),
+        (3, 20, 200_000, false),
+    ] {
+        let sender = Sender { term, ..gateway(now_ms) };
+        let continuation =
+            repeats.follow(&sender, &batch(Series::Changes, first, [now_ms]), now_ms);
+        assert_eq!(continuation.has_gap, has_gap, "line {first} at {now_ms}");
+    }
+}
+
+/// More records than fit a page survive a restart, even beside a damaged line.
+#[test]
+fn detection_records_survive_a_restart() {
+    use coffer_detect::{Id, Scope};
+
+    let dir = tempfile::tempdir().unwrap();
+    let first = detection(dir.path());
+    for number in 0..1200_u128 {
+        let id = Id(number.to_le_bytes());
+        first.detector().alerts.add_decoy(id, id, id, 1000).unwrap();
+    }
+    first.save(Scope::Alerts).unwrap();
+    let file = dir.path().join("detection/alerts.jsonl");
+    std::fs::write(&file, [b"{\"version\xff\n".to_vec(), std::fs::read(&file).unwrap()].concat())
+        .unwrap();
+    assert_eq!(detection(dir.path()).detector().alerts.decoys().count(), 1200);
 }

@@ -4,7 +4,7 @@ use coffer_model::audit::EventQuery;
 use serde_json::Value;
 
 /// What a user sees of the lines of others that are about their home. Where they were and with which program is theirs.
-const OF_OTHERS: [&str; 15] = [
+const OF_OTHERS: [&str; 18] = [
     "time_ms",
     "late_ms",
     "role",
@@ -17,10 +17,16 @@ const OF_OTHERS: [&str; 15] = [
     "ids",
     "what",
     "people",
+    "granted",
+    "revoked",
+    "operation",
     "count",
     "instance",
     "seq",
 ];
+
+/// Actions that would tell a thief of a session which files are decoys.
+const OF_DECOYS: [&str; 2] = ["watch_file", "unwatch_file"];
 
 /// Who asks.
 pub(crate) enum Viewer {
@@ -32,8 +38,8 @@ pub(crate) enum Viewer {
         principal: String,
         /// The name, as `object` has it: as it is, and hidden.
         objects: [String; 2],
-        /// The root of the home.
-        home: String,
+        /// The roots of their home, and of the homes of the groups that they administer.
+        homes: Vec<String>,
     },
 }
 
@@ -65,11 +71,12 @@ impl Sight {
         }
         match &self.viewer {
             Viewer::Administrator => Some(line.to_owned()),
-            Viewer::User { principal, objects, home } => {
-                if value["principal"] == **principal || is_one_of(&value["object"], objects) {
+            Viewer::User { .. } if OF_DECOYS.iter().any(|it| value["action"] == *it) => None,
+            Viewer::User { principal, objects, homes } => {
+                if is_about_user(&value, principal, objects) {
                     return Some(line.to_owned());
                 }
-                if value["home"] != **home {
+                if !is_one_of(&value["home"], homes) {
                     return None;
                 }
                 let Value::Object(mut fields) = value else { return None };
@@ -82,8 +89,8 @@ impl Sight {
     /// Of each of these lists a line has at least one text.
     fn texts(&self) -> Vec<Vec<String>> {
         let mut all = Vec::new();
-        if let Viewer::User { principal, objects, home } = &self.viewer {
-            all.push([&[principal.clone(), home.clone()][..], objects].concat());
+        if let Viewer::User { principal, objects, homes } = &self.viewer {
+            all.push([std::slice::from_ref(principal), homes, objects].concat());
         }
         if let Some(Person { principal, objects }) = &self.person {
             all.push([&[principal.clone()][..], objects].concat());
@@ -99,9 +106,8 @@ impl Sight {
 
     fn is_asked_for(&self, value: &Value) -> bool {
         let EventQuery { inodes, trace_id, actions, refused, .. } = &self.query;
-        let is_of_person = |person: &Person| {
-            value["principal"] == *person.principal || is_one_of(&value["object"], &person.objects)
-        };
+        let is_of_person =
+            |person: &Person| is_about_user(value, &person.principal, &person.objects);
         let is_about = |value: &Value| {
             let id = value.as_str();
             id.is_some_and(|id| inodes.iter().any(|inode| inode.to_string() == id))
@@ -110,9 +116,17 @@ impl Sight {
         self.person.as_ref().is_none_or(is_of_person)
             && (inodes.is_empty() || ids.iter().any(is_about) || is_about(&value["in"]))
             && (trace_id.is_empty() || value["trace_id"] == **trace_id)
-            && (actions.is_empty() || actions.iter().any(|action| value["action"] == **action))
+            && (actions.is_empty()
+                || is_one_of(&value["action"], actions)
+                || is_one_of(&value["operation"], actions))
             && (!refused || value["decision"] != "allowed")
     }
+}
+
+fn is_about_user(value: &Value, principal: &str, objects: &[String]) -> bool {
+    value["principal"] == principal
+        || value["account"] == principal
+        || is_one_of(&value["object"], objects)
 }
 
 fn is_one_of(value: &Value, texts: &[String]) -> bool {

@@ -78,7 +78,10 @@ fn takes_room(op: &Op) -> bool {
         | Op::EndSessions
         | Op::RenewUser { .. }
         | Op::Revoke { .. }
-        | Op::CountDownload { .. } => false,
+        | Op::CountDownload { .. }
+        | Op::SetRetention { .. }
+        | Op::RequestPurge { .. }
+        | Op::CancelPurge { .. } => false,
     }
 }
 

@@ -26,6 +26,8 @@ pub(crate) struct Condition {
     pub(crate) quarantined_chunks: u64,
     pub(crate) lost_chunks: u64,
     pub(crate) surplus_chunks: u64,
+    pub(crate) surplus_bytes: u64,
+    pub(crate) surplus_held_until_ms: u64,
     pub(crate) fetched_chunks: u64,
     pub(crate) fault: String,
     /// It has followed another log.

@@ -35,6 +35,10 @@ pub(crate) fn query_refused(error: QueryError) -> Status {
         QueryError::NotFound => {
             status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
         }
+        QueryError::Purged => {
+            // Clients that do not know the reason must not take it for an item that did not exist.
+            status(Code::FailedPrecondition, "PURGED", "the content at that time was purged", &[])
+        }
         QueryError::NotADirectory => {
             status(Code::FailedPrecondition, "NOT_A_DIRECTORY", "not a directory", &[])
         }

@@ -1,15 +1,22 @@
 //! What a member shows of the group and of its own store. What only the leader knows is zero elsewhere.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use coffer_detect::Rule;
+use coffer_metadata_core::state::Layouts;
 use coffer_metadata_core::{TableError, query};
+use coffer_model::id::NodeId;
+use coffer_model::layout::REPLICAS_DURABLE;
+use coffer_service::observe::audit::{AuditLog, Event};
 use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError, Sample};
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::clock::unix_ms;
-use crate::cluster::nodes::Nodes;
+use crate::cluster::group::ROLE;
+use crate::cluster::nodes::{Condition, Nodes};
 use crate::context::MemberContext;
 use crate::raft::leadership::Leadership;
 use crate::raft::proposer::Proposer;
@@ -92,6 +99,10 @@ pub(crate) struct OfLeader {
     purge_overdue: IntGauge,
     homes_nearly_full: IntGauge,
     peers_online: IntGauge,
+    partitions: IntGauge,
+    partitions_unwritable: IntGauge,
+    partitions_unreachable: IntGauge,
+    audit: AuditLog,
 }
 
 /// The same as of one moment.
@@ -103,10 +114,13 @@ struct Found {
     purge_overdue_seconds: u64,
     homes_nearly_full: u64,
     peers_online: u64,
+    partitions: u64,
+    partitions_unwritable: u64,
+    partitions_unreachable: u64,
 }
 
 impl OfLeader {
-    pub(crate) fn new(metrics: &Metrics) -> Result<Self, MetricsError> {
+    pub(crate) fn new(metrics: &Metrics, audit: AuditLog) -> Result<Self, MetricsError> {
         let gauge = |name, help| metrics.gauge(name, help);
         Ok(Self {
             nodes_silent: gauge(
@@ -130,6 +144,19 @@ impl OfLeader {
                 "Home directories above 90% of their quota; 0 except on the leader",
             )?,
             peers_online: gauge("coffer_peers_online", "Peers online; 0 except on the leader")?,
+            partitions: gauge(
+                "coffer_partitions",
+                "Partitions of the current layout; 0 except on the leader",
+            )?,
+            partitions_unwritable: gauge(
+                "coffer_partitions_unwritable",
+                "Partitions with too few reachable, writable storage nodes for an upload; 0 except on the leader",
+            )?,
+            partitions_unreachable: gauge(
+                "coffer_partitions_unreachable",
+                "Partitions without a reachable storage node; 0 except on the leader",
+            )?,
+            audit,
         })
     }
 
@@ -151,13 +178,15 @@ impl OfLeader {
             let found = if context.leadership.is_mine() {
                 let (view, nodes) = (reads.local(), Arc::clone(&nodes));
                 let descriptor = context.group.descriptor();
-                let named: Vec<_> = descriptor.nodes.iter().map(|node| node.id).collect();
                 let now = Instant::now();
-                let silent = named.iter().filter(|node| !nodes.condition(**node, now).0).count();
-                let found = blocking(move || look(&view, u64::try_from(silent).unwrap_or(0))).await;
+                let conditions =
+                    descriptor.nodes.iter().map(|it| (it.id, nodes.condition(it.id, now)));
+                let conditions: Conditions = conditions.collect();
+                self.report_other_logs(&context, &conditions);
+                let found = blocking(move || look(&view, &conditions)).await;
                 // A store that cannot be read says so itself.
                 let Ok(Ok(found)) = found else { continue };
-                let term = context.leadership.raft.metrics().borrow().current_term;
+                let term = context.leadership.term();
                 let (peers, _) = presence.all(Moment { term, now });
                 Found { peers_online: u64::try_from(peers.len()).unwrap_or(0), ..found }
             } else {
@@ -170,18 +199,51 @@ impl OfLeader {
                 (&self.purge_overdue, found.purge_overdue_seconds),
                 (&self.homes_nearly_full, found.homes_nearly_full),
                 (&self.peers_online, found.peers_online),
+                (&self.partitions, found.partitions),
+                (&self.partitions_unwritable, found.partitions_unwritable),
+                (&self.partitions_unreachable, found.partitions_unreachable),
             ] {
                 gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
             }
         }
     }
+
+    /// Logs the servers that follow another log than this member, for the detector.
+    fn report_other_logs(&self, context: &MemberContext, conditions: &Conditions) {
+        let nodes =
+            conditions.iter().filter(|(_, (is_reachable, it))| *is_reachable && it.other_log);
+        let members = context.group.others();
+        let members = members.iter().filter(|it| context.histories.is_same(it.id) == Some(false));
+        // A member's ID is half as long as a node's.
+        let members = members.map(|it| (u128::from(it.id.as_u64()) << 64).to_be_bytes());
+        for server in nodes.map(|(node, _)| *node.as_bytes()).chain(members) {
+            self.audit.write(Event::against_server(ROLE, Rule::OtherLog.name(), &server));
+        }
+    }
 }
 
-fn look(view: &View, nodes_silent: u64) -> Result<Found, TableError> {
+/// For each storage node, whether it is reachable, and its last report.
+type Conditions = BTreeMap<NodeId, (bool, Condition)>;
+
+fn look(view: &View, conditions: &Conditions) -> Result<Found, TableError> {
     let layouts = query::layouts(view)?;
+    // The partitions in which fewer than `needed` nodes are reachable and pass a test.
+    let lacking = |needed: usize, passes: fn(&Condition) -> bool| {
+        let is_usable =
+            |node: &NodeId| conditions.get(node).is_some_and(|(is_up, it)| *is_up && passes(it));
+        layouts.as_ref().map(Layouts::in_force).map_or(0, |layout| {
+            layout
+                .partitions()
+                .filter(|it| layout.holders(*it).filter(is_usable).count() < needed)
+                .count() as u64
+        })
+    };
     let due_ms = query::next_purge(view)?.map(|due| due.unix_ms());
     Ok(Found {
-        nodes_silent,
+        nodes_silent: conditions.values().filter(|(is_reachable, _)| !is_reachable).count() as u64,
+        partitions: layouts.as_ref().map_or(0, |it| 1 << it.in_force().partition_bits()),
+        partitions_unwritable: lacking(REPLICAS_DURABLE, |condition| condition.fault.is_empty()),
+        partitions_unreachable: lacking(1, |_| true),
         former_layouts: layouts
             .map_or(0, |layouts| u64::try_from(layouts.former().len()).unwrap_or(0)),
         deleted_inodes: query::deleted_inodes(view)?,
@@ -197,6 +259,6 @@ fn flag(is_so: bool) -> f64 {
 
 /// Prometheus has no other numbers; this one is exact up to nine petabytes.
 #[allow(clippy::cast_precision_loss)]
-fn number(value: u64) -> f64 {
+pub(super) fn number(value: u64) -> f64 {
     value as f64
 }

@@ -51,6 +51,10 @@ impl Leadership {
         groups.iter().all(|group| group.iter().filter(answers).count() * 2 > group.len())
     }
 
+    pub(crate) fn term(&self) -> u64 {
+        self.raft.metrics().borrow().current_term
+    }
+
     pub(crate) fn is_mine(&self) -> bool {
         self.leader() == Some(self.me)
     }

@@ -1,13 +1,18 @@
 //! What the audit log says of calls about files: which op or question did what to which of them.
 
+use std::collections::BTreeMap;
+
+use coffer_detect::marks;
+use coffer_metadata_core::{TableError, Tables, query};
 use coffer_model::access::Member;
 use coffer_model::bundle::{Outcomes, Payloads};
 use coffer_model::encoding::decode;
 use coffer_model::hash::{Hash, payload_hash};
-use coffer_model::id::InodeId;
-use coffer_model::object::{EntryKey, EntryLeaf, Object};
+use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::object::{EntryKey, EntryLeaf, LeafHash, Object, Role};
 use coffer_model::op::{Change, Op, Rejection};
-use coffer_service::observe::audit::{Act, Decision, Objects};
+use coffer_model::time::LogTime;
+use coffer_service::observe::audit::{Act, Decision, Grant, Objects};
 
 use crate::audit::kind_name;
 use crate::rpc::directory::questions::Question;
@@ -38,16 +43,69 @@ pub(crate) fn of_ops(ops: &[Op], payloads: &Payloads) -> Vec<Act> {
     ops.iter().map(|op| act(op, payloads)).collect()
 }
 
-/// Who is on an access list that comes with an op. Of a very long one the beginning counts.
-fn listed(list: &Hash, payloads: &Payloads) -> Vec<[u8; 16]> {
+/// An op that replaces an access list.
+pub(crate) struct ListChange {
+    /// Its position in the submission.
+    pub(crate) op: usize,
+    previous: Option<LeafHash>,
+    owner: PrincipalId,
+    members: Vec<Member>,
+}
+
+/// The ops of a submission that replace an access list.
+pub(crate) fn list_changes(ops: &[Op], payloads: &Payloads) -> Vec<ListChange> {
+    let change = |(at, op): (usize, &Op)| {
+        let (Op::Share { vault, .. } | Op::Revoke { vault }) = op else { return None };
+        let members = listed(&vault.leaf.members, payloads);
+        Some(ListChange { op: at, previous: vault.expected, owner: vault.leaf.owner, members })
+    };
+    ops.iter().enumerate().filter_map(change).collect()
+}
+
+/// Adds to each act who gains or loses access by it.
+pub(crate) fn add_list_changes(
+    tables: &impl Tables,
+    changes: Vec<ListChange>,
+    acts: &mut [Act],
+) -> Result<(), TableError> {
+    for ListChange { op, previous, owner, members } in changes {
+        let previous =
+            previous.map_or(Ok(Vec::new()), |record| query::listed_in(tables, &record))?;
+        let active = |list: &[Member]| -> BTreeMap<_, _> {
+            let active = list.iter().filter(|member| !member.is_revoked());
+            active.map(|member| (member.principal, (member.role, member.until))).collect()
+        };
+        let (before, after) = (active(&previous), active(&members));
+        // The owner is on every first list, and had access before.
+        let granted = after.iter().filter(|(who, grant)| {
+            before.get(*who) != Some(*grant) && (**who != owner || !previous.is_empty())
+        });
+        let grant = |(who, (role, until)): (&PrincipalId, &(Role, Option<LogTime>))| Grant {
+            principal: who.to_string(),
+            role: role_name(*role),
+            until_ms: until.map(LogTime::unix_ms),
+        };
+        let revoked = before.keys().filter(|who| !after.contains_key(*who));
+        let Some(Act { objects, .. }) = acts.get_mut(op) else { continue };
+        objects.granted = granted.take(PEOPLE_MAX).map(grant).collect();
+        objects.revoked = revoked.take(PEOPLE_MAX).map(|who| *who.as_bytes()).collect();
+        objects.operation = (!objects.revoked.is_empty()).then_some("unshare");
+    }
+    Ok(())
+}
+
+const fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Reader => "reader",
+        Role::Writer => "writer",
+        Role::Admin => "admin",
+    }
+}
+
+/// The access list that comes with an op.
+fn listed(list: &Hash, payloads: &Payloads) -> Vec<Member> {
     let list = payloads.blobs.iter().find(|blob| payload_hash(blob) == *list);
-    let members: Option<Vec<Member>> = list.and_then(|list| decode("members", list).ok());
-    let ids = members
-        .into_iter()
-        .flatten()
-        .filter(|member| !member.is_revoked())
-        .map(|member| *member.principal.as_bytes());
-    ids.take(PEOPLE_MAX).collect()
+    list.and_then(|list| decode("members", list).ok()).unwrap_or_default()
 }
 
 /// What came of each op.
@@ -80,13 +138,24 @@ fn act(op: &Op, payloads: &Payloads) -> Act {
         Op::SetAttrs { attrs } => known(attrs.key.as_bytes()),
         Op::Require { inode, .. } | Op::CountDownload { inode } => known(inode.as_bytes()),
         Op::Share { vault, .. } | Op::Revoke { vault } => {
-            Objects { people: listed(&vault.leaf.members, payloads), ..known(vault.key.as_bytes()) }
+            let members =
+                listed(&vault.leaf.members, payloads).into_iter().filter(|it| !it.is_revoked());
+            let people = members.take(PEOPLE_MAX).map(|it| *it.principal.as_bytes()).collect();
+            Objects { people, ..known(vault.key.as_bytes()) }
+        }
+        Op::SetRetention { directory, .. } => known(directory.as_bytes()),
+        Op::RequestPurge { target, .. } | Op::CancelPurge { target } => {
+            known(target.directory.as_bytes())
         }
         Op::Rekey { vault } => known(vault.key.as_bytes()),
         Op::Register { vault, .. } | Op::RenewUser { vault, .. } => known(vault.key.as_bytes()),
         Op::CreateGroup { vault, .. } => known(vault.key.as_bytes()),
-        Op::UpdateUser { .. }
-        | Op::OpenSession { .. }
+        Op::UpdateUser { user } => {
+            let has_login =
+                payloads.blobs.iter().any(|blob| payload_hash(blob) == user.leaf.login_record);
+            Objects { operation: (!has_login).then_some(marks::SAVE_PINS), ..Objects::default() }
+        }
+        Op::OpenSession { .. }
         | Op::CloseSession { .. }
         | Op::SealSession { .. }
         | Op::EndSessions => Objects::default(),
@@ -129,7 +198,9 @@ pub(crate) fn of_question(question: &Question) -> Act {
             (LIST, Some(directory))
         }
         Question::Holdings { name, .. } => (LIST, Some(&name.directory)),
+        Question::HistorySize { target, .. } => (LIST, Some(&target.directory)),
         Question::Whereabouts(inode)
+        | Question::Retention { home: inode, .. }
         | Question::Vaults { inode, .. }
         | Question::Path(inode)
         | Question::VaultsBelow(inode)
@@ -145,7 +216,9 @@ pub(crate) fn of_question(question: &Question) -> Act {
         | Question::Record { .. }
         | Question::Principal { .. } => (LIST, None),
     };
-    act_on(action, id)
+    let mut act = act_on(action, id);
+    act.objects.operation = matches!(question, Question::Path(_)).then_some(marks::FIND_PATH);
+    act
 }
 
 /// Something that is done to one object, or to none.
@@ -161,9 +234,12 @@ pub(crate) fn read_in(directory: &InodeId, files: Vec<[u8; 16]>) -> Act {
     Act { action: READ, decision: Decision::Allowed, reason: None, objects }
 }
 
-/// The names of a directory.
-pub(crate) fn list(directory: &InodeId) -> Act {
-    act_on(LIST, Some(directory))
+/// The names of a directory, with the files whose versions came along.
+pub(crate) fn list(directory: &InodeId, files: &[[u8; 16]]) -> Act {
+    let mut act = act_on(LIST, Some(directory));
+    act.objects.files = u32::try_from(files.len()).unwrap_or(u32::MAX);
+    act.objects.first = files.first().copied();
+    act
 }
 
 /// One act for all objects that the same became of in the same place, in the order of the first ones.
@@ -172,10 +248,13 @@ pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
     for act in acts {
         let is_same = |other: &&mut Act| {
             let of = |act: &Act| {
-                let Objects { within, what, people, .. } = &act.objects;
-                (act.action, act.decision, act.reason, *within, *what, people.clone())
+                let Objects { within, what, operation, .. } = &act.objects;
+                (act.action, act.decision, act.reason, *within, *what, *operation)
             };
+            let (one, another) = (&other.objects, &act.objects);
             of(other) == of(&act)
+                && (&one.people, &one.granted, &one.revoked)
+                    == (&another.people, &another.granted, &another.revoked)
         };
         match groups.iter_mut().find(is_same) {
             Some(group) => {
@@ -199,7 +278,19 @@ mod tests {
     use super::*;
 
     /// What is written down under a name of its own, and not under that of a method or an op.
-    const OTHERS: [&str; 7] = [READ, LIST, LOGIN_UNFINISHED, LOSE_CHUNK, "lost", "other", "seal"];
+    const OTHERS: [&str; 11] = [
+        READ,
+        LIST,
+        LOGIN_UNFINISHED,
+        LOSE_CHUNK,
+        "lost",
+        "other",
+        "seal",
+        "finding",
+        "audit_gap",
+        "other_log",
+        "wrong_chunk",
+    ];
 
     /// Goal: whoever writes rules or looks through the log finds every action on one page, and a new RPC or op cannot be left out.
     #[test]

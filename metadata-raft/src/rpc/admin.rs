@@ -2,6 +2,8 @@
 //! session: what is not theirs is refused here, before it costs a place in the log, and once more by
 //! every replica. Whose home is whose is told to anybody; what a home uses, to its user only.
 
+use coffer_detect::marks;
+use coffer_metadata_core::apply::decision_known_since;
 use coffer_metadata_core::query::Registrant;
 use coffer_metadata_core::state::FORMER_LAYOUTS_MAX;
 use coffer_metadata_core::{Command, TableError, query};
@@ -11,6 +13,7 @@ use coffer_model::id::{ClusterId, PrincipalId};
 use coffer_model::layout::Layout;
 use coffer_model::log::SystemOp;
 use coffer_model::name::{NameError, UserName};
+use coffer_model::object::Custody;
 use coffer_model::order::{Decision, Order};
 use coffer_model::session::PROOF_HEADER;
 use coffer_model::signing::{Domain, PublicKey, Signature};
@@ -69,6 +72,7 @@ impl AdminService for Admin {
             return self.context.forward(leader, request, call).await;
         }
         note(&request, |subject| subject.object = Some("descriptor".to_owned()));
+        let note = note_of(&request);
         let descriptor = Vec::from(request.into_inner().descriptor);
         let signed: SignedDescriptor =
             decode("signed descriptor", &descriptor).map_err(|error| refused(&error))?;
@@ -83,6 +87,9 @@ impl AdminService for Admin {
             next.verify_next(&cluster, &former).map_err(|error| refused(&error))?;
             keeps_holders(view, &former, &wanted)?;
             keeps_layouts(view, &cluster, &wanted)?;
+            if wanted.open_registration && !former.open_registration {
+                note.add(|subject| subject.detail = Some(marks::REGISTRATION_OPENED.to_owned()));
+            }
             Ok(Checked::Next)
         });
         let op = SystemOp::NextDescriptor { descriptor };
@@ -182,7 +189,25 @@ impl AdminService for Admin {
                 let text = "a group cannot be suspended; remove it from access lists instead";
                 return Err(invalid("NAME_INVALID", text));
             }
-            let last = query::policy(view).map_err(store_failed)?.order_number;
+            let policy = query::policy(view).map_err(store_failed)?;
+            if query::core_version(view).map_err(store_failed)? < decision_known_since(&what) {
+                let text =
+                    "not all metadata members support this order yet; finish the upgrade first";
+                return Err(status(Code::FailedPrecondition, "CORE_VERSION", text, &[]));
+            }
+            let keeps_less = match &what {
+                Decision::Retention { ms } => *ms < policy.retention_ms,
+                Decision::PurgeHold { ms } => *ms < policy.hold_ms,
+                // Without a rule, versions are kept indefinitely; with one, deleted items may be kept longer.
+                Decision::DefaultRule { .. } => true,
+                Decision::Quota { .. } | Decision::Invite { .. } | Decision::Suspend { .. } => {
+                    false
+                }
+            };
+            if keeps_less {
+                note.add(|subject| subject.detail = Some(marks::RETENTION_SHORTENED.to_owned()));
+            }
+            let last = policy.order_number;
             if last.checked_add(1) != Some(number) {
                 let text = format!(
                     "the last order has number {last}; sign this order with the next number"
@@ -226,7 +251,9 @@ impl AdminService for Admin {
             let unknown = || status(Code::NotFound, "USER_UNKNOWN", text, &[]);
             let found = query::home_of(view, &name).map_err(store_failed)?;
             let (principal, home) = found.ok_or_else(unknown)?;
+            let user = query::login_user(view, &name).map_err(store_failed)?;
             let found = pb::FindHomeResponse {
+                local_custody: user.is_some_and(|user| user.custody == Custody::Local),
                 home: home.as_bytes().to_vec().into(),
                 principal: principal.as_bytes().to_vec().into(),
                 ..Default::default()
@@ -416,6 +443,11 @@ fn order_text(view: &View, what: &Decision) -> Result<String, Status> {
                 bytes.map_or_else(|| "no quota".to_owned(), |bytes| format!("{bytes} bytes"));
             format!("order: {bytes} for {of}")
         }
+        Decision::PurgeHold { ms } => format!("order: purge hold of {ms} ms"),
+        Decision::DefaultRule { rule: Some(rule) } => {
+            format!("order: default retention rule {rule}")
+        }
+        Decision::DefaultRule { rule: None } => "order: no default retention rule".to_owned(),
         Decision::Invite { .. } => "order: an invite".to_owned(),
         Decision::Suspend { principal, suspended } => {
             let found = query::principal(view, principal).map_err(query_refused)?;

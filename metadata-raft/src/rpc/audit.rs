@@ -1,33 +1,30 @@
-//! The audit service of a member: lines of its own log, as far as whoever asks may see them.
+//! The audit service of a member: it routes each call, and establishes who the caller is.
+
+mod events;
+mod findings;
+pub(crate) mod sync;
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use coffer_metadata_core::query;
-use coffer_model::access::EVERYBODY;
-use coffer_model::audit::EventQuery;
-use coffer_model::id::{MemberId, PrincipalId};
+use coffer_model::audit::{AlertAction, AlertRequest};
+use coffer_model::id::{ClusterId, InodeId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::signing::{PublicKey, Signature};
+use coffer_proto::v1 as pb;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::audit_service_server::AuditService;
-use coffer_proto::{EVENT_FILTERS_MAX, EVENTS_PER_PAGE, v1 as pb};
 use coffer_service::grpc::status::status;
-use coffer_service::observe::audit::{Series, note, note_of};
-use serde::Deserialize;
+use coffer_service::observe::audit::{AuditLog, Note};
 use tonic::{Code, Request, Response, Status};
 
-use crate::audit::search::{Wanted, page};
-use crate::audit::view::{Person, Sight, Viewer};
-use crate::context::status::{invalid, store_failed};
-use crate::context::{MemberContext, Route, authorised, reading};
-use crate::raft::read_index::Reads;
-use crate::rpc::directory::questions::inode;
+use crate::audit::detection::Detection;
+use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::{MemberContext, Route};
+use crate::raft::read_index::{Confirmed, Reads};
 use crate::rpc::login::throttle::Guesses;
 use crate::storage::store::View;
-
-/// Lines on a page where the caller does not say.
-const PAGE_SIZE: u32 = 500;
 
 /// The audit service of one member.
 #[derive(Clone)]
@@ -35,17 +32,24 @@ pub(crate) struct Audit {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
     pub(crate) guesses: Arc<Guesses>,
-    /// Where the lines lie.
+    /// The directory of the log.
     pub(crate) folder: PathBuf,
+    pub(crate) log: AuditLog,
+    pub(crate) detection: Arc<Detection>,
 }
 
-/// Whose ids stand in a line.
-#[derive(Deserialize)]
-struct By {
-    #[serde(default)]
-    principal: String,
-    #[serde(default)]
-    people: Vec<String>,
+/// Answers a call here if this member is the leader, and passes it on otherwise.
+macro_rules! at_leader {
+    ($self:ident, $request:ident, $method:ident, $handler:ident) => {
+        match $self.context.to_leader(&$request)? {
+            Route::At(leader) => {
+                let call =
+                    |to, request| async move { AuditServiceClient::new(to).$method(request).await };
+                $self.context.forward(leader, $request, call).await
+            }
+            Route::Here => $self.$handler($request).await.map(Response::new),
+        }
+    };
 }
 
 #[tonic::async_trait]
@@ -54,144 +58,68 @@ impl AuditService for Audit {
         &self,
         request: Request<pb::ListEventsRequest>,
     ) -> Result<Response<pb::ListEventsResponse>, Status> {
-        if let Some(member) = self.asked(&request.get_ref().member)?
-            && let Route::At(member) = self.context.forward_to(member, &request)?
-        {
-            let call =
-                |to, request| async move { AuditServiceClient::new(to).list_events(request).await };
-            return self.context.forward(member, request, call).await;
-        }
-        self.context.here()?;
-        let query = query_of(request.get_ref())?;
-        let signature = request.get_ref().signature.clone();
-        let name: Option<UserName> = match query.user.as_str() {
-            "" => None,
-            name => Some(name.parse().map_err(|error: coffer_model::name::NameError| {
-                invalid("NAME_INVALID", &error.to_string())
-            })?),
-        };
-        let administrator =
-            signature.map(|signature| self.administrator(&query, &signature)).transpose()?;
-        let proof = match &administrator {
-            Some(key) => {
-                // Whom it is about sees that somebody looked.
-                note(&request, |subject| {
-                    subject.principal = Some(hex::encode(key.as_bytes()));
-                    subject.object = name.as_ref().map(|name| format!("user {name}"));
-                });
-                None
-            }
-            None => Some(self.context.proof(&request)?),
-        };
-        let (note, folder) = (note_of(&request), self.folder.clone());
-        let guesses = Arc::clone(&self.guesses);
-        let me = self.context.group.me.to_string();
-        let confirmed =
-            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
-        let answer = reading(move || {
-            let view = &confirmed.view;
-            let viewer = match &proof {
-                None => Viewer::Administrator,
-                Some(proof) => user(view, authorised(view, proof, &note)?, &guesses)?,
-            };
-            let person = match name {
-                None => None,
-                Some(name) => {
-                    let found = query::home_of(view, &name).map_err(store_failed)?;
-                    // Lines about a name that nobody has are those of attempts to use it.
-                    let principal = found.map(|(principal, _)| principal.to_string());
-                    let objects = objects(&name, &guesses);
-                    let principal = principal.unwrap_or_else(|| objects[0].clone());
-                    Some(Person { principal, objects })
-                }
-            };
-            let wanted = Wanted {
-                series: match query.series {
-                    1 => vec![Series::Reads],
-                    2 => vec![Series::Changes],
-                    _ => Series::ALL.to_vec(),
-                },
-                since_ms: query.since_ms,
-                until_ms: query.until_ms,
-                lines_max: lines_max(query.page_size),
-                token: query.page_token.clone(),
-            };
-            let sight = Sight { viewer, query, person };
-            let found = page(&folder, &wanted, |line| sight.show(line)).map_err(|error| {
-                tracing::error!(%error, "cannot read the cluster audit log");
-                let text = "this metadata member cannot read its audit log";
-                status(Code::Unavailable, "STORE_FAILED", text, &[])
-            })?;
-            let text = "the page token belongs to a different listing";
-            let found = found.map_err(|_| invalid("PAGE_TOKEN", text))?;
-            let mut answer = pb::ListEventsResponse {
-                next_page_token: found.next.unwrap_or_default(),
-                member: me,
-                ..pb::ListEventsResponse::default()
-            };
-            for line in &found.lines {
-                let Ok(By { principal, people }) = serde_json::from_str(line) else { continue };
-                for principal in people.into_iter().chain([principal]) {
-                    if answer.names.contains_key(&principal) {
-                        continue;
-                    }
-                    let Ok(id) = principal.parse::<PrincipalId>() else { continue };
-                    if id == EVERYBODY {
-                        answer.names.insert(principal, "everybody".to_owned());
-                    } else if let Ok(Some(found)) = query::principal(view, &id) {
-                        answer.names.insert(principal, found.name);
-                    }
-                }
-            }
-            answer.events = found.lines;
-            Ok(answer)
-        });
-        Ok(Response::new(answer.await?))
+        self.events(request).await
     }
-}
 
-/// What the log calls a name, with and without anybody who has it.
-fn objects(name: &UserName, guesses: &Guesses) -> [String; 2] {
-    [format!("user {name}"), guesses.hidden(name)]
-}
+    async fn list_findings(
+        &self,
+        request: Request<pb::ListFindingsRequest>,
+    ) -> Result<Response<pb::ListFindingsResponse>, Status> {
+        at_leader!(self, request, list_findings, findings)
+    }
 
-/// A user as the one who asks.
-fn user(view: &View, principal: PrincipalId, guesses: &Guesses) -> Result<Viewer, Status> {
-    let found =
-        query::principal(view, &principal).map_err(crate::context::status::query_refused)?;
-    // A session is a user's, whose name was checked when it was registered.
-    let name = found.and_then(|found| found.name.parse::<UserName>().ok());
-    let name = name.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", "no such user", &[]))?;
-    let home = query::home_of(view, &name).map_err(store_failed)?;
-    Ok(Viewer::User {
-        principal: principal.to_string(),
-        objects: objects(&name, guesses),
-        home: home.map(|(_, home)| home.to_string()).unwrap_or_default(),
-    })
+    async fn expect_finding(
+        &self,
+        request: Request<pb::ExpectFindingRequest>,
+    ) -> Result<Response<pb::ExpectFindingResponse>, Status> {
+        at_leader!(self, request, expect_finding, expect)
+    }
+
+    async fn watch_file(
+        &self,
+        request: Request<pb::WatchFileRequest>,
+    ) -> Result<Response<pb::WatchFileResponse>, Status> {
+        at_leader!(self, request, watch_file, add_decoy)
+    }
+
+    async fn list_watched_files(
+        &self,
+        request: Request<pb::ListWatchedFilesRequest>,
+    ) -> Result<Response<pb::ListWatchedFilesResponse>, Status> {
+        at_leader!(self, request, list_watched_files, decoys)
+    }
+
+    async fn unwatch_file(
+        &self,
+        request: Request<pb::UnwatchFileRequest>,
+    ) -> Result<Response<pb::UnwatchFileResponse>, Status> {
+        at_leader!(self, request, unwatch_file, remove_decoy)
+    }
+
+    async fn report_finding(
+        &self,
+        request: Request<pb::ReportFindingRequest>,
+    ) -> Result<Response<pb::ReportFindingResponse>, Status> {
+        self.context.here()?;
+        self.report(request).await.map(Response::new)
+    }
 }
 
 impl Audit {
-    /// The other member whose lines are asked for.
-    fn asked(&self, member: &str) -> Result<Option<MemberId>, Status> {
-        let group = &self.context.group;
-        if member.is_empty() || group.me.to_string() == member {
-            return Ok(None);
-        }
-        let others = group.others();
-        let other = others.iter().find(|other| other.id.to_string() == member);
-        let text = "there is no metadata member with this id";
-        other
-            .map(|other| Some(other.id))
-            .ok_or_else(|| status(Code::NotFound, "NO_MEMBER", text, &[]))
+    async fn view(&self) -> Result<Confirmed, Status> {
+        self.reads.view().await.map_err(|error| self.context.read_refused(error))
     }
 
-    /// The administrator who has signed the question.
+    /// Checks that an administrator signed the request, and records the key in the audit log.
     fn administrator(
         &self,
-        query: &EventQuery,
-        signed: &pb::AdministratorSignature,
-    ) -> Result<PublicKey, Status> {
-        let group = &self.context.group;
+        signed: Option<&pb::AdministratorSignature>,
+        note: &Note,
+        is_signed_by: impl FnOnce(&ClusterId, &PublicKey, &Signature, u64) -> bool,
+    ) -> Result<(), Status> {
+        let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
+        let denied = || status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]);
+        let (group, signed) = (&self.context.group, signed.ok_or_else(denied)?);
         let key = <[u8; 32]>::try_from(signed.key.as_ref()).map(PublicKey::from_bytes);
         let signature = <[u8; 64]>::try_from(signed.signature.as_ref()).map(Signature::from_bytes);
         let (Ok(key), Ok(signature)) = (key, signature) else {
@@ -200,37 +128,38 @@ impl Audit {
                 "a key must be 32 bytes and a signature 64 bytes",
             ));
         };
-        let is_named = group.descriptor().administrators.contains(&key);
-        let now_ms = group.clock.unix_ms();
-        if is_named && query.is_signed_by(&group.cluster(), &key, &signature, now_ms) {
-            return Ok(key);
+        if !group.descriptor().administrators.contains(&key)
+            || !is_signed_by(&group.cluster(), &key, &signature, group.clock.unix_ms())
+        {
+            return Err(denied());
         }
-        let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
-        Err(status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]))
+        note.add(|subject| subject.principal = Some(hex::encode(key.as_bytes())));
+        Ok(())
+    }
+
+    fn authorise(
+        &self,
+        action: AlertAction,
+        signed: Option<&pb::AlertSignature>,
+        note: &Note,
+    ) -> Result<(), Status> {
+        let request =
+            AlertRequest { action, signed_until_ms: signed.map_or(0, |it| it.signed_until_ms) };
+        self.administrator(
+            signed.and_then(|it| it.signature.as_ref()),
+            note,
+            |cluster, key, signature, now_ms| request.is_signed_by(cluster, key, signature, now_ms),
+        )
     }
 }
 
-fn lines_max(asked: u32) -> usize {
-    let lines = if asked == 0 { PAGE_SIZE } else { asked.min(EVENTS_PER_PAGE) };
-    usize::try_from(lines).unwrap_or(1)
-}
-
-fn query_of(message: &pb::ListEventsRequest) -> Result<EventQuery, Status> {
-    if message.inodes.len() > EVENT_FILTERS_MAX || message.actions.len() > EVENT_FILTERS_MAX {
-        return Err(invalid("QUERIES", "at most 64 objects or actions are allowed per query"));
-    }
-    Ok(EventQuery {
-        member: message.member.clone(),
-        since_ms: message.since_ms,
-        until_ms: message.until_ms,
-        user: message.user.clone(),
-        inodes: message.inodes.iter().map(|id| inode(id)).collect::<Result<_, _>>()?,
-        trace_id: message.trace_id.clone(),
-        actions: message.actions.clone(),
-        refused: message.refused,
-        series: u32::try_from(message.series).unwrap_or(0),
-        page_token: message.page_token.clone(),
-        page_size: message.page_size,
-        signed_until_ms: message.signed_until_ms,
-    })
+/// A user's name, and the homes that they oversee: their own, and those of the groups that they administer.
+fn overseen_by(view: &View, user: PrincipalId) -> Result<(UserName, Vec<InodeId>), Status> {
+    let found = query::principal(view, &user).map_err(query_refused)?;
+    // A session is a user's, whose name was checked when it was registered.
+    let name = found.and_then(|found| found.name.parse::<UserName>().ok());
+    let name = name.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", "no such user", &[]))?;
+    let mut homes = query::administered_homes(view, user).map_err(store_failed)?;
+    homes.extend(query::home_of(view, &name).map_err(store_failed)?.map(|(_, home)| home));
+    Ok((name, homes))
 }

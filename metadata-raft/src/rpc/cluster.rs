@@ -11,7 +11,8 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_service::grpc::channel::Channel;
-use tonic::{Request, Response, Status};
+use coffer_service::grpc::status::status;
+use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::clock::unix_ms;
 use crate::cluster::group::latest_descriptor;
@@ -37,6 +38,13 @@ fn client(channel: Channel) -> ClusterServiceClient<Channel> {
 
 #[tonic::async_trait]
 impl ClusterService for Cluster {
+    async fn get_health(
+        &self,
+        _: Request<pb::GetHealthRequest>,
+    ) -> Result<Response<pb::GetHealthResponse>, Status> {
+        Err(status(Code::Unimplemented, "UNSUPPORTED", "only gateways serve this call", &[]))
+    }
+
     /// Answered by every member, also without a majority: the records are signed and numbered.
     async fn get_descriptor(
         &self,
@@ -108,6 +116,8 @@ impl ClusterService for Cluster {
                     fault: condition.fault,
                     quarantined_chunks: condition.quarantined_chunks,
                     surplus_chunks: condition.surplus_chunks,
+                    surplus_bytes: condition.surplus_bytes,
+                    surplus_held_until_ms: condition.surplus_held_until_ms,
                     proven_layout: proof.map_or(0, |proof| proof.layout),
                     proven_position: proof.map_or(0, |proof| proof.position),
                     weight: node.weight,
@@ -133,6 +143,13 @@ impl ClusterService for Cluster {
                 descriptor_number: descriptor.number,
                 order_number: policy.order_number,
                 retention_ms: policy.retention_ms,
+                purge_hold_ms: (query::core_version(view).map_err(store_failed)?
+                    >= coffer_metadata_core::state::CORE_VERSION_RETENTION)
+                    .then_some(policy.hold_ms),
+                default_retention_rule: coffer_metadata_core::retention::default_rule(view)
+                    .map_err(store_failed)?
+                    .map(|rule| rule.to_string())
+                    .unwrap_or_default(),
                 default_quota_bytes: policy.default_quota,
                 feed_position: query::feed_position(view).map_err(store_failed)?,
                 deleted_inodes: query::deleted_inodes(view).map_err(store_failed)?,

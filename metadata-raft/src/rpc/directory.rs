@@ -9,8 +9,9 @@ use std::cell::OnceCell;
 use std::sync::Arc;
 
 use coffer_metadata_core::query::{self, FoundEntry, QueryError};
+use coffer_metadata_core::retention::has_gap;
 use coffer_metadata_core::{Command, Prepared, Reply, TableError};
-use coffer_model::bundle::{Author, BundleRejection, SUBMISSION_BYTES_MAX};
+use coffer_model::bundle::{Author, BundleRejection, Outcomes, SUBMISSION_BYTES_MAX};
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::op::Op;
@@ -24,11 +25,11 @@ use coffer_service::grpc::status::{status, status_with_retry};
 use coffer_service::observe::audit::{Act, Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
-use crate::context::status::{invalid, query_refused, store_failed};
+use crate::context::status::{invalid, query_refused, stopping, store_failed};
 use crate::context::{MemberContext, Route, authorised, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::{Confirmed, Reads};
-use crate::rpc::acts;
+use crate::rpc::acts::{self, ListChange};
 use crate::rpc::directory::listing::{Listing, Listings, Token, snapshot_gone};
 use crate::rpc::directory::positions::Positions;
 use crate::rpc::directory::proofs::{Answers, TicketOffice};
@@ -83,27 +84,16 @@ impl DirectoryService for Directory {
         let note = note_of(&request);
         let proof = self.context.proof(&request);
         let submission = Vec::from(request.into_inner().submission);
-        let acts = self.check(&submission, proof, &note).await?;
-        let reply = self.proposer.propose(Command::Submission(submission)).await;
-        let reply = reply.map_err(|error| {
-            note.acts(acts::grouped(acts.clone()));
-            self.context.propose_refused(error)
+        let (acts, list_changes) = self.check(&submission, proof, &note).await?;
+        // A task of its own: the change may be applied after the caller has left, and must be logged then too.
+        let directory = self.clone();
+        note.hold();
+        let applied = tokio::spawn(async move {
+            let response = directory.apply(submission, acts, list_changes, &note).await;
+            note.release(response.is_ok());
+            response
         });
-        match reply? {
-            Reply::Bundle { outcomes, revision, repeated: _ } => {
-                note.acts(acts::with_outcomes(acts, &outcomes));
-                Ok(Response::new(pb::SubmitResponse {
-                    outcomes: encode(&outcomes).into(),
-                    revision,
-                    position: self.positions.of(revision),
-                }))
-            }
-            Reply::Refused(rejection) => {
-                note.acts(acts::grouped(acts));
-                Err(bundle_refused(&rejection))
-            }
-            Reply::System => Err(status(Code::Internal, "REPLY", "unexpected reply type", &[])),
-        }
+        applied.await.map_err(|_| stopping())?.map(Response::new)
     }
 
     async fn read(
@@ -187,7 +177,7 @@ impl DirectoryService for Directory {
             // The session has to be open now, whatever moment the pages are from.
             let principal = authorised(&confirmed.view, &proof, &note)?;
             let revision = fresh_enough(&confirmed.view, message.min_revision)?;
-            note.acts(vec![acts::list(&directory)]);
+            note.acts(vec![acts::list(&directory, &[])]);
             let office = TicketOffice { group, principal, proof };
             let mut later = None;
             let (listing, after) = match token {
@@ -225,6 +215,7 @@ impl DirectoryService for Directory {
                 answers.tickets_after(later.void_until_ms);
             }
             let (mut entries, mut digests, mut read) = (Vec::new(), Vec::new(), Vec::new());
+            let mut purged = 0;
             let next = if message.digests && message.at == 0 {
                 page(&listing, after, page_size, DIGEST_STEP, |entry| {
                     digests.push(digest(&entry));
@@ -237,15 +228,27 @@ impl DirectoryService for Directory {
                     {
                         return Err(snapshot_gone());
                     }
-                    if listing.want.to_slot > 0 && entry.head.is_some() {
+                    if entry.is_purged {
+                        purged += 1;
+                        return Ok(false);
+                    }
+                    if entry.head.is_some() {
                         read.push(*entry.inode.as_bytes());
                     }
                     entries.push(answers.entry(entry, share)?);
                     Ok(answers.bytes() > ANSWER_BYTES_MAX)
                 })?
             };
+            let has_gap = has_gap(&listing.view, &directory, listing.at).map_err(store_failed)?;
+            purged += u32::from(has_gap && after.is_none());
+            if purged > 0 && !message.skip_purged {
+                return Err(query_refused(QueryError::Purged));
+            }
             if !read.is_empty() {
-                note.acts(vec![acts::read_in(&directory, read)]);
+                note.acts(vec![match listing.want.to_slot {
+                    0 => acts::list(&directory, &read),
+                    _ => acts::read_in(&directory, read),
+                }]);
             }
             let proofs = answers.into_proofs()?;
             let next = match (next, token) {
@@ -261,6 +264,7 @@ impl DirectoryService for Directory {
                 digests,
                 position: positions.of(listing.revision),
                 at: listing.at,
+                purged,
             })
         });
         Ok(Response::new(answer.await?))
@@ -356,6 +360,47 @@ impl Directory {
         self.reads.view().await.map_err(|error| self.context.read_refused(error))
     }
 
+    async fn apply(
+        &self,
+        submission: Vec<u8>,
+        acts: Vec<Act>,
+        list_changes: Vec<ListChange>,
+        note: &Note,
+    ) -> Result<pb::SubmitResponse, Status> {
+        let refusal = match self.proposer.propose(Command::Submission(submission)).await {
+            Ok(Reply::Bundle { outcomes, revision, repeated: _ }) => {
+                let acts = self.with_list_changes(acts, list_changes, &outcomes).await;
+                note.acts(acts::with_outcomes(acts, &outcomes));
+                let (outcomes, position) = (encode(&outcomes).into(), self.positions.of(revision));
+                return Ok(pb::SubmitResponse { outcomes, revision, position });
+            }
+            Ok(Reply::Refused(rejection)) => bundle_refused(&rejection),
+            Ok(Reply::System) => status(Code::Internal, "REPLY", "unexpected reply type", &[]),
+            Err(error) => self.context.propose_refused(error),
+        };
+        note.acts(acts::grouped(acts));
+        Err(refusal)
+    }
+
+    /// Adds who gained or lost access. A rejected op adds nothing: it could name a record that its author may not read.
+    async fn with_list_changes(
+        &self,
+        acts: Vec<Act>,
+        mut changes: Vec<ListChange>,
+        outcomes: &Outcomes,
+    ) -> Vec<Act> {
+        changes.retain(|change| outcomes.get(change.op).is_some_and(Result::is_ok));
+        if changes.is_empty() {
+            return acts;
+        }
+        let (view, mut described) = (self.reads.local(), acts.clone());
+        let described = reading(move || {
+            acts::add_list_changes(&view, changes, &mut described).map_err(store_failed)?;
+            Ok(described)
+        });
+        described.await.unwrap_or(acts)
+    }
+
     /// Refuses on arrival what could never be applied, before it costs a place in the log. What is
     /// good stays prepared until it is applied. Gives what the submission is about to do.
     async fn check(
@@ -363,7 +408,7 @@ impl Directory {
         submission: &[u8],
         proof: Result<SessionProof, Status>,
         note: &Note,
-    ) -> Result<Vec<Act>, Status> {
+    ) -> Result<(Vec<Act>, Vec<ListChange>), Status> {
         if submission.len() > SUBMISSION_BYTES_MAX {
             let text = "a submission must be at most 4 MiB".to_owned();
             return Err(bundle_refused(&BundleRejection::Malformed(text)));
@@ -374,7 +419,7 @@ impl Directory {
         } else {
             reading(move || Ok(Prepared::new(&cluster, Command::Submission(bytes)))).await?
         };
-        let mut acts = Vec::new();
+        let (mut acts, mut list_changes) = (Vec::new(), Vec::new());
         match &prepared {
             Prepared::Submission(content) => {
                 let header = &content.0.header;
@@ -397,12 +442,13 @@ impl Directory {
                     note.add(|subject| subject.session = Some(begun));
                 }
                 self.context.room.check(&content.0.ops).inspect_err(|_| refused())?;
+                list_changes = acts::list_changes(&content.0.ops, &content.1);
             }
             Prepared::Refused(rejection) => return Err(bundle_refused(rejection)),
             Prepared::System(_) => {}
         }
         self.prepared.insert(submission, prepared);
-        Ok(acts)
+        Ok((acts, list_changes))
     }
 }
 

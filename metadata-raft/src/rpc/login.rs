@@ -12,11 +12,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_login::{Attempt, CredentialId, Opaque, has_credential};
-use coffer_metadata_core::query;
+use coffer_metadata_core::query::{self, LoginUser};
 use coffer_metadata_core::state::{CORE_VERSION_CREDENTIALS, OpRef};
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
-use coffer_model::id::MemberId;
+use coffer_model::id::{MemberId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{ROLE, latest_descriptor};
 use crate::context::status::{invalid, store_failed};
-use crate::context::{MemberContext, Route, reading};
+use crate::context::{MemberContext, Route, note_revoked, reading};
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
 use crate::rpc::login::throttle::Guesses;
@@ -103,7 +103,7 @@ impl LoginService for Login {
         let found = reading(move || {
             let view = &confirmed.view;
             let user = query::login_user(view, &asked).map_err(store_failed)?;
-            note_user(&note, &asked, user.is_some());
+            note_user(&note, &asked, user.as_ref());
             let has_credential = user.is_some_and(|user| has_credential(&user.login_record));
             let version = query::core_version(view).map_err(store_failed)?;
             let log_time_ms = query::log_time(view).map_err(store_failed)?.unix_ms();
@@ -150,7 +150,7 @@ impl LoginService for Login {
             let view = &confirmed.view;
             let user = query::login_user(view, &name).map_err(store_failed)?;
             let text = "there is no such user";
-            note_user(&note, &name, user.is_some());
+            note_user(&note, &name, user.as_ref());
             let user = user.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", text, &[]))?;
             let proof = query::op_proof(view, user.at).map_err(store_failed)?;
             Ok(pb::GetKeyringResponse {
@@ -173,6 +173,7 @@ impl LoginService for Login {
         let bytes = <[u8; 32]>::try_from(request.get_ref().certificate_hash.as_ref());
         let text = "a certificate hash must be 32 bytes";
         let hash = Hash::from_bytes(bytes.map_err(|_| invalid("HASH_INVALID", text))?);
+        let note = note_of(&request);
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
         let answer = reading(move || {
@@ -183,6 +184,9 @@ impl LoginService for Login {
             let text = "no encrypted keys are stored for this session; log in again";
             let found =
                 found.ok_or_else(|| status(Code::NotFound, "SESSION_UNKNOWN", text, &[]))?;
+            if let Some(revoked) = query::revoked_session(view, &session).map_err(store_failed)? {
+                note_revoked(&note, revoked.principal);
+            }
             Ok(pb::GetSealedSessionResponse {
                 name: found.name,
                 sealed: found.sealed.into(),
@@ -210,11 +214,11 @@ impl LoginService for Login {
         let (opaque, asked) = (Arc::clone(&self.opaque), name.clone());
         let (attempt, message, record) = reading(move || {
             let user = query::login_user(&confirmed.view, &asked).map_err(store_failed)?;
-            note_user(&note, &asked, user.is_some());
+            note_user(&note, &asked, user.as_ref());
             let record = user.as_ref().map(|user| user.login_record.as_slice());
             let (attempt, answer) =
                 opaque.login(&asked, record, &request.message).map_err(|_| malformed())?;
-            Ok((attempt, answer, user.map(|user| user.at)))
+            Ok((attempt, answer, user.map(|user| (user.at, user.principal))))
         })
         .await?;
         let number = self.attempts.keep(Begun { name, from, attempt, record }, Instant::now())?;
@@ -249,9 +253,9 @@ impl LoginService for Login {
         let begun = self.attempts.take(&name.number, now).ok_or_else(attempt_gone)?;
         let (opaque, message) = (Arc::clone(&self.opaque), request.message);
         let Begun { name, from, attempt, record } = begun;
-        note.add(|subject| subject.object = Some(self.object(&name, record.is_some())));
+        note.add(|subject| *subject = self.subject(&name, record));
         let proven = opaque.finish(&name, attempt, &message);
-        let Some(record) = record.filter(|_| proven.is_ok()) else {
+        let Some((record, _)) = record.filter(|_| proven.is_ok()) else {
             let text = "wrong user name or password";
             return Err(status(Code::Unauthenticated, "WRONG_PASSWORD", text, &[]));
         };
@@ -267,6 +271,9 @@ impl LoginService for Login {
             let user = query::login_user(view, &name).map_err(store_failed)?;
             // The password was changed in between: the proof is for a record that is gone.
             let user = user.filter(|user| user.at == record).ok_or_else(attempt_gone)?;
+            if query::is_suspended(view, &user.principal).map_err(store_failed)? {
+                note_revoked(&note, user.principal);
+            }
             let proof = query::op_proof(view, user.at).map_err(store_failed)?;
             Ok(pb::FinishLoginResponse {
                 user_proof: encode(&proof).into(),
@@ -288,8 +295,11 @@ impl Login {
     }
 
     /// What the audit log says that a login is about.
-    fn object(&self, name: &UserName, is_known: bool) -> String {
-        if is_known { format!("user {name}") } else { self.guesses.hidden(name) }
+    fn subject(&self, name: &UserName, record: Option<(OpRef, PrincipalId)>) -> Subject {
+        let account = record.map(|(_, user)| user.to_string());
+        let object =
+            if account.is_some() { format!("user {name}") } else { self.guesses.hidden(name) };
+        Subject { object: Some(object), account, ..Subject::default() }
     }
 
     /// Writes down the logins that were begun and not finished in time, until it is told to stop.
@@ -302,10 +312,9 @@ impl Login {
             }
             for Begun { name, from, record, .. } in self.attempts.sweep() {
                 self.counters.unfinished.inc();
-                let object = Some(self.object(&name, record.is_some()));
                 audit.write(Event {
                     from: from.map(|from| from.to_string()),
-                    subject: Subject { object, ..Subject::default() },
+                    subject: self.subject(&name, record),
                     decision: Decision::Failed,
                     ..Event::of_process(ROLE, LOGIN_UNFINISHED)
                 });
@@ -319,9 +328,12 @@ impl Login {
 }
 
 /// Names are written down only where somebody has them.
-fn note_user(note: &Note, name: &UserName, is_known: bool) {
-    if is_known {
-        note.add(|subject| subject.object = Some(format!("user {name}")));
+fn note_user(note: &Note, name: &UserName, user: Option<&LoginUser>) {
+    if let Some(user) = user {
+        note.add(|subject| {
+            subject.object = Some(format!("user {name}"));
+            subject.account = Some(user.principal.to_string());
+        });
     }
 }
 
@@ -367,8 +379,8 @@ pub(crate) struct Begun {
     /// Where it was begun.
     from: Option<IpAddr>,
     attempt: Attempt,
-    /// The op that set the record the answer was made of; none where there is no such user.
-    record: Option<OpRef>,
+    /// The op that set the record the answer was made of, and its user; none where there is no such user.
+    record: Option<(OpRef, PrincipalId)>,
 }
 
 /// Logins between their two steps; bounded, in memory only.

@@ -279,6 +279,8 @@ impl MemberService for Internal {
             quarantined_chunks: message.quarantined_chunks,
             lost_chunks: message.lost_chunks,
             surplus_chunks: message.surplus_chunks,
+            surplus_bytes: message.surplus_bytes,
+            surplus_held_until_ms: message.surplus_held_until_ms,
             fetched_chunks: message.fetched_chunks,
             fault: fault.to_owned(),
             other_log: message.other_log,
@@ -408,9 +410,7 @@ impl MemberService for Internal {
             let call = |to, request| async move { client(to).append_events(request).await };
             return self.context.forward(leader, request, call).await;
         }
-        let message = request.into_inner();
-        let instance = message.instance.clone();
-        let kept = self.events.take(message, instance).await;
+        let kept = self.events.take(request.into_inner(), self.context.leadership.term()).await;
         let clock_ms = kept.map_err(|_| stopping())?;
         Ok(Response::new(pb::AppendEventsResponse { clock_ms }))
     }

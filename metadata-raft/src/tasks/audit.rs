@@ -11,7 +11,7 @@ use coffer_service::observe::audit::{Batch, Outbox, Series};
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::audit::Events;
+use crate::audit::{Events, Sender};
 use crate::cluster::clock::unix_ms;
 use crate::context::MemberContext;
 use crate::threads::blocking;
@@ -35,7 +35,8 @@ pub(crate) async fn deliver(
         let (events, context) = (Arc::clone(&events), context.clone());
         async move {
             if context.leadership.is_mine() {
-                return keep(&events, batches, None).await;
+                let (instance, term) = (events.instance.clone(), context.leadership.term());
+                return keep(&events, batches, Sender { instance, sent_ms: unix_ms(), term }).await;
             }
             let request = pb::AppendEventsRequest {
                 batches: encode(&batches).into(),
@@ -56,17 +57,11 @@ pub(crate) async fn deliver(
     outbox.deliver(stop, send).await;
 }
 
-/// Keeps lines of a process, by name and clock; of this one where none is given.
-async fn keep(
-    events: &Arc<Events>,
-    batches: Vec<Batch>,
-    of: Option<(String, u64)>,
-) -> Result<u64, NotTaken> {
+/// Keeps the lines of a process; gives the time by this clock.
+async fn keep(events: &Arc<Events>, batches: Vec<Batch>, sender: Sender) -> Result<u64, NotTaken> {
     let (events, now_ms) = (Arc::clone(events), unix_ms());
-    let kept = blocking(move || {
-        let (instance, sent_ms) = of.unwrap_or_else(|| (events.instance.clone(), now_ms));
-        batches.iter().for_each(|batch| events.append(batch, &instance, sent_ms, now_ms));
-    });
+    let kept =
+        blocking(move || batches.iter().for_each(|batch| events.append(batch, &sender, now_ms)));
     kept.await.map(|()| now_ms).map_err(|_| NotTaken)
 }
 
@@ -75,11 +70,12 @@ impl Events {
     pub(crate) async fn take(
         self: &Arc<Self>,
         request: pb::AppendEventsRequest,
-        instance: String,
+        term: u64,
     ) -> Result<u64, NotTaken> {
         let batches: Vec<Batch> = decode("audit events", &request.batches).map_err(|_| NotTaken)?;
         if !request.is_for_all {
-            return keep(self, batches, Some((instance, request.clock_ms))).await;
+            let sender = Sender { instance: request.instance, sent_ms: request.clock_ms, term };
+            return keep(self, batches, sender).await;
         }
         let events = Arc::clone(self);
         let kept = blocking(move || {

@@ -1,6 +1,6 @@
 //! What a leader does for the group without being asked: it raises the version of the state machine once
-//! every member understands the next one, has names that were removed before core version 5 taken over, and what is past its
-//! retention purged, step by step.
+//! every member understands the next one, migrates names that were removed before core version 5, and removes history that
+//! is due ([`super::retention`]).
 //!
 //! Nothing of this is remembered: a new leader finds in the state what is still to be done.
 
@@ -8,18 +8,17 @@ use std::time::Duration;
 
 use coffer_metadata_core::state::{CORE_VERSION_HISTORY, CORE_VERSION_MAX};
 use coffer_metadata_core::{Command, query};
-use coffer_model::id::InodeId;
 use coffer_model::log::SystemOp;
 use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_service::grpc::call::contained;
-use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::context::MemberContext;
 use crate::raft::proposer::Proposer;
 use crate::raft::read_index::Reads;
+use crate::tasks::retention::Retention;
 use crate::threads::blocking;
 
 /// How often a leader looks whether there is something to do.
@@ -31,10 +30,8 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(100);
 const FAST_LOOKS_MAX: u32 = 100;
 /// How long a member may take to say which versions it understands.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Inodes that take a step in one round: as many as one entry has room for.
-const PURGED_AT_ONCE: usize = 64;
-/// How long is purged between two looks at what else there is to do.
-const PURGED_FOR: Duration = Duration::from_secs(10);
+/// How long names are migrated between two looks at what else there is to do.
+const MIGRATED_FOR: Duration = Duration::from_secs(10);
 
 /// A leader's duties, on every member; they rest while another one leads.
 #[derive(Clone)]
@@ -49,6 +46,8 @@ impl Duties {
     pub(crate) async fn watch(self, stop: CancellationToken) {
         let mut fast_looks = 0;
         let mut is_latest = false;
+        let mut retention =
+            Retention::new(self.context.clone(), self.reads.clone(), self.proposer.clone());
         loop {
             let is_fast = !is_latest && fast_looks < FAST_LOOKS_MAX;
             let pause = if is_fast { LOOK_AGAIN_AFTER } else { LOOK_EVERY };
@@ -62,7 +61,10 @@ impl Duties {
             fast_looks += u32::from(is_fast);
             tokio::select! {
                 () = stop.cancelled() => return,
-                latest = self.look() => is_latest = latest,
+                () = async {
+                    is_latest = self.look().await;
+                    retention.work().await;
+                } => {}
             }
         }
     }
@@ -74,11 +76,9 @@ impl Duties {
             Ok::<_, coffer_metadata_core::TableError>((
                 query::core_version(&view)?,
                 query::history_since(&view)?,
-                query::purgeable(&view, PURGED_AT_ONCE)?,
-                query::next_purge(&view)?,
             ))
         });
-        let (version, history_since, purgeable, next_purge) = match found.await {
+        let (version, history_since) = match found.await {
             Ok(Ok(found)) => found,
             Ok(Err(error)) => {
                 tracing::error!(%error, "cannot read the metadata store");
@@ -94,20 +94,13 @@ impl Duties {
         if in_force >= CORE_VERSION_HISTORY && history_since.is_none() {
             self.take_over().await;
         }
-        let clock = &self.context.group.clock;
-        if purgeable.is_empty() && next_purge.is_some_and(|next| next.unix_ms() <= clock.unix_ms())
-        {
-            // Log time stands still where nobody works.
-            self.proposer.nudge_tick();
-        }
-        self.purge(purgeable).await;
         version == CORE_VERSION_MAX && history_since.is_some()
     }
 
     /// Has names from before history was kept taken over, with as long a pause after each step as it took.
     async fn take_over(&self) {
         let began = Instant::now();
-        while began.elapsed() < PURGED_FOR {
+        while began.elapsed() < MIGRATED_FOR {
             let step = Instant::now();
             if self.proposer.propose(Command::System(SystemOp::TakeOver)).await.is_err() {
                 return;
@@ -136,32 +129,5 @@ impl Duties {
             tracing::info!(version, "a later version of the state machine is in force");
         }
         is_raised
-    }
-
-    /// Takes steps of purging, each inode until it is gone or the time has come to look again. The steps of one
-    /// round go together into one entry; after each round the group has as long for everybody else.
-    async fn purge(&self, mut due: Vec<InodeId>) {
-        let began = Instant::now();
-        let mut steps = 0;
-        while !due.is_empty() && began.elapsed() < PURGED_FOR {
-            let round = Instant::now();
-            let step = |inode: &InodeId| {
-                let op = SystemOp::Purge { inode: *inode };
-                self.proposer.propose(Command::System(op))
-            };
-            let taken = join_all(due.iter().map(step)).await;
-            steps += taken.len();
-            if taken.iter().any(Result::is_err) {
-                return;
-            }
-            sleep(round.elapsed()).await;
-            let view = self.reads.local();
-            let found = blocking(move || query::purgeable(&view, PURGED_AT_ONCE));
-            let Ok(Ok(left)) = found.await else { return };
-            due = left;
-        }
-        if steps > 0 {
-            tracing::debug!(steps, "deleted files are purged");
-        }
     }
 }

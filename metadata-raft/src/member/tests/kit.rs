@@ -675,6 +675,7 @@ impl User {
 
     pub(crate) fn list_request(&self, page_size: u32, page_token: &str) -> pb::ListRequest {
         pb::ListRequest {
+            skip_purged: true,
             digests: false,
             directory: self.home.as_bytes().to_vec().into(),
             page_size,
@@ -761,6 +762,7 @@ fn config_of(
             ..Timing::STANDARD
         },
         log: LogLimits::STANDARD,
+        detection: crate::config::DetectionConfig::STANDARD,
         audit_keep: Duration::from_secs(90 * 86_400),
     }
 }

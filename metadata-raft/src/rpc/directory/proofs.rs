@@ -132,6 +132,12 @@ impl<'a, T: Tables> Answers<'a, T> {
         Ok(pb::ProvenLeaf { op: self.op(found.at)?, payload: found.payload.into() })
     }
 
+    /// An op that sets no leaf.
+    pub(crate) fn op_alone(&mut self, at: OpRef) -> Result<pb::ProvenLeaf, Status> {
+        self.bytes += OVERHEAD_BYTES;
+        Ok(pb::ProvenLeaf { op: self.op(at)?, payload: bytes::Bytes::new() })
+    }
+
     /// An entry; `share` says whether it may share its ticket with others.
     pub(crate) fn entry(&mut self, found: FoundEntry, share: bool) -> Result<pb::Entry, Status> {
         let attrs = found.attrs.map(|attrs| self.leaf(attrs)).transpose()?;

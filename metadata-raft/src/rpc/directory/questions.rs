@@ -8,6 +8,7 @@ use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, NameTag, PrincipalId, RequestId};
 use coffer_model::name::PATH_DEPTH_MAX;
 use coffer_model::object::{EntryKey, LeafHash, Object};
+use coffer_model::retention::PurgeTarget;
 use coffer_model::time::LogTime;
 use coffer_proto::{
     EARLIER_RECORDS_MAX, PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY, v1 as pb,
@@ -41,6 +42,8 @@ pub(crate) enum Question {
     VaultsBelow(InodeId),
     EarlierKeys { inode: InodeId, before: u32 },
     Principal { named: Named, without_keys: bool },
+    Retention { home: InodeId, after: Option<InodeId> },
+    HistorySize { target: PurgeTarget, cursor: bytes::Bytes },
 }
 
 impl Question {
@@ -57,14 +60,10 @@ impl Question {
                 if walk.tags.is_empty() || walk.tags.len() > PATH_DEPTH_MAX {
                     return Err(invalid("TAGS", "a walk must have 1 to 256 name tags"));
                 }
-                let tag = |bytes: &bytes::Bytes| {
-                    NameTag::try_from(&bytes[..])
-                        .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))
-                };
                 let (want, share) = parse_want(walk.want)?;
                 Ok(Self::Walk {
                     directory: inode(&walk.directory)?,
-                    tags: walk.tags.iter().map(tag).collect::<Result<_, _>>()?,
+                    tags: walk.tags.iter().map(|bytes| tag(bytes)).collect::<Result<_, _>>()?,
                     want,
                     share,
                     at: walk.at,
@@ -86,8 +85,7 @@ impl Question {
                 Ok(Self::Moment(LogTime::from_unix_ms(moment.time_ms)))
             }
             Some(pb::query::Query::Holdings(query)) => {
-                let tag = NameTag::try_from(&query.tag[..])
-                    .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))?;
+                let tag = tag(&query.tag)?;
                 Ok(Self::Holdings {
                     name: EntryKey { directory: inode(&query.directory)?, tag },
                     before: query.before.map(op_place).transpose()?,
@@ -141,6 +139,15 @@ impl Question {
                     _ => Named::Id(user(&query.principal)?),
                 },
             }),
+            Some(pb::query::Query::Retention(query)) => {
+                let after = (!query.after.is_empty()).then(|| inode(&query.after)).transpose()?;
+                Ok(Self::Retention { home: inode(&query.home)?, after })
+            }
+            Some(pb::query::Query::HistorySize(query)) => {
+                let tag = (!query.tag.is_empty()).then(|| tag(&query.tag)).transpose()?;
+                let target = PurgeTarget { directory: inode(&query.directory)?, tag };
+                Ok(Self::HistorySize { target, cursor: query.after })
+            }
             None => Err(invalid("QUERIES", "a query is empty or of an unsupported type")),
         }
     }
@@ -216,7 +223,7 @@ impl Question {
                 pb::answer::Answer::Whereabouts(pb::WhereaboutsAnswer {
                     entry: entry.map(|entry| answers.leaf(entry)).transpose()?,
                     tag: key.map_or_else(Vec::new, |key| key.tag.as_bytes().to_vec()).into(),
-                    above: place.above.iter().map(|it| it.as_bytes().to_vec().into()).collect(),
+                    above: place.above.iter().map(id_bytes).collect(),
                     is_live: place.is_live,
                 })
             }
@@ -260,7 +267,7 @@ impl Question {
             Self::VaultsBelow(directory) => {
                 let found =
                     query::vaults_below(tables, principal, &directory).map_err(query_refused)?;
-                let vaults = found.iter().map(|vault| vault.as_bytes().to_vec().into()).collect();
+                let vaults = found.iter().map(id_bytes).collect();
                 pb::answer::Answer::VaultsBelow(pb::VaultsBelowAnswer { vaults })
             }
             Self::EarlierKeys { inode, before } => {
@@ -286,6 +293,20 @@ impl Question {
                 }
                 pb::answer::Answer::User(answer)
             }
+            Self::Retention { home, after } => {
+                pb::answer::Answer::Retention(retention(&home, after.as_ref(), answers)?)
+            }
+            Self::HistorySize { target, cursor } => {
+                let size = query::history_size(tables, principal, &target, &cursor)
+                    .map_err(query_refused)?;
+                pb::answer::Answer::HistorySize(pb::HistorySizeAnswer {
+                    version_bytes: size.version_bytes,
+                    trash_bytes: size.trash_bytes,
+                    directories: size.directories.iter().map(id_bytes).collect(),
+                    deleted_directories: size.deleted_directories.iter().map(id_bytes).collect(),
+                    next: size.next.into(),
+                })
+            }
             Self::Request(request) => {
                 let answer = query::answer_to(tables, principal, &request).map_err(store_failed)?;
                 pb::answer::Answer::Request(pb::RequestAnswer {
@@ -296,6 +317,27 @@ impl Question {
         };
         Ok(pb::Answer { answer: Some(answer) })
     }
+}
+
+fn id_bytes(inode: &InodeId) -> bytes::Bytes {
+    inode.as_bytes().to_vec().into()
+}
+
+fn retention<T: Tables>(
+    home: &InodeId,
+    after: Option<&InodeId>,
+    answers: &mut Answers<'_, T>,
+) -> Result<pb::RetentionAnswer, Status> {
+    let tables = answers.tables();
+    let (events, next) =
+        query::retention_ops(tables, answers.principal(), home, after).map_err(query_refused)?;
+    let mut ops = Vec::with_capacity(events.len());
+    for event in events {
+        let op = Some(answers.op_alone(event.at)?);
+        ops.push(pb::RetentionOp { op, log_time_ms: event.time.unix_ms() });
+    }
+    let hold_ms = query::policy(tables).map_err(store_failed)?.hold_ms;
+    Ok(pb::RetentionAnswer { ops, next: next.as_ref().map(id_bytes).unwrap_or_default(), hold_ms })
 }
 
 /// A vault that is requested for its list; its previous keys are optional.
@@ -377,6 +419,10 @@ fn past_rows(asked: u32) -> usize {
 
 pub(crate) fn inode(bytes: &[u8]) -> Result<InodeId, Status> {
     InodeId::try_from(bytes).map_err(|_| invalid("INODE", "an inode ID must be 16 bytes"))
+}
+
+fn tag(bytes: &[u8]) -> Result<NameTag, Status> {
+    NameTag::try_from(bytes).map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))
 }
 
 fn user(bytes: &[u8]) -> Result<PrincipalId, Status> {

@@ -175,10 +175,14 @@ impl PeerCalls {
                 sleep(TELL_EVERY).await;
             }
             let news = tokio::select! {
-                () = to.closed() => return,
-                _ = changes.changed(), if !messages_only => continue,
-                news = timeout(STOP_WITHIN, messages.recv()) => news,
-            };
+                           () = to.closed() => return,
+                           _ = changes.changed(), if !messages_only => {
+            // Waiting for the change has marked it as seen.
+            changes.mark_changed();
+            continue;
+            }
+                           news = timeout(STOP_WITHIN, messages.recv()) => news,
+                       };
             let from = match news {
                 Ok(Ok((from, recipient))) if recipient == own => from,
                 // Some were missed; whoever looks finds them.
@@ -484,6 +488,13 @@ impl PeersService for PeerCalls {
             self.presence.tell(from, to);
         }
         Ok(Response::new(pb::NotifyResponse {}))
+    }
+
+    async fn mark_read(
+        &self,
+        _: Request<pb::MarkReadRequest>,
+    ) -> Result<Response<pb::MarkReadResponse>, Status> {
+        Err(of_gateways())
     }
 
     async fn publish(

@@ -1,0 +1,152 @@
+//! The leader's removal of history: expired trash, purge requests whose hold has passed, and retention rules.
+//!
+//! Scans are kept only in memory; a new leader starts them again. After each round of proposals the leader pauses for as
+//! long as the round took.
+
+use std::time::Duration;
+
+use coffer_metadata_core::retention::{Scan, has_any_rule, pending_requests, unfinished};
+use coffer_metadata_core::{Command, TableError, query};
+use coffer_model::log::SystemOp;
+use futures_util::future::join_all;
+use tokio::time::{Instant, sleep};
+
+use crate::context::MemberContext;
+use crate::raft::proposer::Proposer;
+use crate::raft::read_index::Reads;
+use crate::storage::store::View;
+use crate::threads::blocking;
+
+/// Ops in one round: as many as one Raft entry holds.
+const ROUND_OPS: usize = 64;
+/// How long one kind of work runs before the others get their turn.
+const TURN: Duration = Duration::from_secs(10);
+/// The pause after a scan of the rules, as a multiple of its duration, and its bounds.
+const REST_FACTOR: u32 = 100;
+const REST_MIN: Duration = Duration::from_secs(5);
+const REST_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+/// How far log time may lag in an idle cluster with rules. A lag of a day would look like a jump of the clock.
+const LAG_MS_MAX: u64 = 60 * 60 * 1000;
+
+pub(super) struct Retention {
+    context: MemberContext,
+    reads: Reads,
+    proposer: Proposer,
+    /// The scan for a purge request.
+    request: Option<Progress>,
+    rules: Option<Progress>,
+    next_rules_scan: Instant,
+}
+
+struct Progress {
+    scan: Scan,
+    took: Duration,
+}
+
+impl Progress {
+    const fn of(scan: Scan) -> Self {
+        Self { scan, took: Duration::ZERO }
+    }
+}
+
+impl Retention {
+    pub(super) fn new(context: MemberContext, reads: Reads, proposer: Proposer) -> Self {
+        Self {
+            context,
+            reads,
+            proposer,
+            request: None,
+            rules: None,
+            next_rules_scan: Instant::now(),
+        }
+    }
+
+    /// Gives each kind of work one turn. A scan whose proposal fails starts again.
+    pub(super) async fn work(&mut self) {
+        self.start_scans().await;
+        self.continue_removals().await;
+        if let Some(progress) = self.request.take() {
+            self.request = self.run(progress).await.filter(|progress| !progress.scan.is_done());
+        }
+        if let Some(progress) = self.rules.take() {
+            self.rules = self.run(progress).await;
+        }
+        if let Some(done) = self.rules.take_if(|progress| progress.scan.is_done()) {
+            self.next_rules_scan =
+                Instant::now() + (done.took * REST_FACTOR).clamp(REST_MIN, REST_MAX);
+        }
+    }
+
+    async fn start_scans(&mut self) -> Option<()> {
+        let (now, policy, next_purge, request, has_rules) = self
+            .read(|view| {
+                let request = pending_requests(view)?.into_iter().next();
+                let (now, policy) = (query::log_time(view)?, query::policy(view)?);
+                Ok((now, policy, query::next_purge(view)?, request, has_any_rule(view)?))
+            })
+            .await?;
+        let request_due = request.map(|request| request.due(policy.hold_ms));
+        let lag_limit = has_rules.then(|| now.plus_ms(policy.retention_ms.min(LAG_MS_MAX)));
+        // Log time stands still while nobody works.
+        let clock_ms = self.context.group.clock.unix_ms();
+        let mut deadlines = [next_purge, request_due, lag_limit].into_iter().flatten();
+        if deadlines.any(|due| (now.unix_ms()..=clock_ms).contains(&due.unix_ms())) {
+            self.proposer.nudge_tick();
+        }
+        if self.request.is_none() && request_due.is_some_and(|due| due <= now) {
+            self.request = request.map(|request| Progress::of(Scan::of_request(&request)));
+        }
+        if self.rules.is_none() && has_rules && self.next_rules_scan <= Instant::now() {
+            self.rules = Some(Progress::of(Scan::of_rules()));
+        }
+        Some(())
+    }
+
+    /// Takes steps of the purges and collections that are due or under way.
+    async fn continue_removals(&self) -> Option<()> {
+        let began = Instant::now();
+        while began.elapsed() < TURN {
+            let round = Instant::now();
+            let ops = self.read(|view| unfinished(view, ROUND_OPS)).await?;
+            if ops.is_empty() {
+                break;
+            }
+            self.propose(ops).await?;
+            sleep(round.elapsed()).await;
+        }
+        Some(())
+    }
+
+    /// Continues a scan for one turn; none if it failed.
+    async fn run(&self, mut progress: Progress) -> Option<Progress> {
+        let began = Instant::now();
+        while !progress.scan.is_done() && began.elapsed() < TURN {
+            let (round, mut scan) = (Instant::now(), progress.scan);
+            let ops;
+            (ops, progress.scan) =
+                self.read(move |view| Ok((scan.advance(view, ROUND_OPS)?, scan))).await?;
+            if matches!(ops[..], [SystemOp::FinishPurge { .. }]) {
+                // Users take the end of a request to mean that the space is free.
+                self.continue_removals().await?;
+            }
+            self.propose(ops).await?;
+            progress.took += round.elapsed();
+            sleep(round.elapsed()).await;
+        }
+        Some(progress)
+    }
+
+    async fn propose(&self, ops: Vec<SystemOp>) -> Option<()> {
+        let proposals = ops.into_iter().map(|op| self.proposer.propose(Command::System(op)));
+        join_all(proposals).await.iter().all(Result::is_ok).then_some(())
+    }
+
+    async fn read<T: Send + 'static>(
+        &self,
+        read: impl FnOnce(&View) -> Result<T, TableError> + Send + 'static,
+    ) -> Option<T> {
+        let view = self.reads.local();
+        let result = blocking(move || read(&view)).await.ok()?;
+        result.inspect_err(|error| tracing::error!(%error, "cannot read the metadata store")).ok()
+    }
+}
