@@ -2,7 +2,8 @@
 //!
 //! The feed says what is new; comparing says the rest: what a layout that came into force gives to the
 //! node, what a crash or a damaged segment took from it, and what nothing needs here any more. It is
-//! done at each start, when the layout changes, and on a schedule. Rows come in the order of their ids,
+//! done at each start, when the layout changes, and on a schedule, which is much shorter on a nearly full node:
+//! nothing else tells a node about purged chunks. Rows come in the order of their ids,
 //! as the index is ordered, so that two lists are merged, a piece at a time.
 //!
 //! When the layout stayed the same meanwhile, and all that was found lacking has come and was read
@@ -47,6 +48,11 @@ const PIECE_CHUNKS: usize = if cfg!(test) { 4 } else { 4096 };
 /// What is lacking and waited for is remembered up to so many. Where it is more, they are fetched
 /// first, and then all is compared again.
 const AWAITED_MAX: usize = if cfg!(test) { 64 } else { 65_536 };
+
+/// A nearly full node compares again after this many polling intervals (30 s by default),
+const LOOKS_WHEN_FULL: u32 = 60;
+/// but spends at most this fraction of its time on comparing.
+const TIME_PART_WHEN_FULL: u32 = 20;
 
 /// How often things are done.
 #[derive(Clone, Copy, Debug)]
@@ -163,6 +169,9 @@ pub(crate) struct Comparer<D: Disk> {
     sweep: Option<Sweep>,
     /// When the next one is due; at once after a start, whether the end was clean or not.
     due: Instant,
+    /// The same for a nearly full node.
+    due_when_full: Instant,
+    began: Instant,
     /// The layout as it was known when the last one began.
     layout_version: u64,
     /// For the sake of which change of the members' log the last one began.
@@ -181,6 +190,8 @@ impl<D: Disk> Comparer<D> {
             forgetter: Forgetter::new(schedule.look_every),
             sweep: None,
             due: Instant::now(),
+            due_when_full: Instant::now(),
+            began: Instant::now(),
             layout_version: 0,
             turn: 0,
             lacks_too_much: false,
@@ -220,9 +231,10 @@ impl<D: Disk> Comparer<D> {
         if turn != self.turn {
             // What was found before is of another log.
             (self.turn, self.claim, self.sweep) = (turn, None, Some(Sweep::default()));
+            self.began = Instant::now();
         }
         if layout_version != self.layout_version || self.is_due() {
-            self.layout_version = layout_version;
+            (self.layout_version, self.began) = (layout_version, Instant::now());
             self.sweep = Some(Sweep::default());
         }
         if let Some(sweep) = self.sweep.take() {
@@ -245,7 +257,8 @@ impl<D: Disk> Comparer<D> {
             let missing = self.parts.store.index().count_missing(AWAITED_MAX / 2).chunks;
             missing < (AWAITED_MAX / 2) as u64
         };
-        Instant::now() >= self.due || self.lacks_too_much && most_came()
+        let is_full = || Instant::now() >= self.due_when_full && self.parts.store.is_nearly_full();
+        Instant::now() >= self.due || is_full() || self.lacks_too_much && most_came()
     }
 
     /// Compares what one answer says. A sweep that could not go on is gone on with the next time.
@@ -318,6 +331,8 @@ impl<D: Disk> Comparer<D> {
 
     fn end(&mut self, sweep: Sweep) {
         self.due = Instant::now() + self.schedule.compare_every;
+        let pause = self.schedule.look_every * LOOKS_WHEN_FULL;
+        self.due_when_full = Instant::now() + pause.max(self.began.elapsed() * TIME_PART_WHEN_FULL);
         self.lacks_too_much = sweep.lacks_too_much;
         let lacking = sweep.lacking;
         tracing::debug!(lacking = lacking.len(), "all was compared with what commits have named");

@@ -27,6 +27,7 @@ use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::status::reason_of;
+use coffer_service::observe::audit::{AuditLog, Event};
 use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
@@ -113,6 +114,8 @@ pub(crate) struct Parts<D: Disk> {
     pub(crate) history: Arc<History>,
     pub(crate) caught_up: Arc<CaughtUp>,
     pub(crate) process: ProcessWatch,
+    /// None in simulations.
+    pub(crate) audit: Option<AuditLog>,
 }
 
 /// What the node says of its store in its metrics, as of its last report.
@@ -300,6 +303,8 @@ impl<D: Disk> Completer<D> {
         let totals = store.totals();
         let missing = store.index().count_missing(COUNTED_MAX);
         let surplus = store.index().count_surplus(COUNTED_MAX);
+        let (surplus_bytes, surplus_held_until_ms) =
+            store.index().measure_surplus(surplus).unwrap_or_default();
         // What cannot be looked up stays; the next report looks again.
         self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
         let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
@@ -338,6 +343,8 @@ impl<D: Disk> Completer<D> {
             fault: store.fault().unwrap_or_default(),
             quarantined_chunks: missing.quarantined,
             surplus_chunks: surplus,
+            surplus_bytes,
+            surplus_held_until_ms,
             fetched_chunks: self.fetched,
             descriptor_number: cluster.view().descriptor.number,
             client_address: config
@@ -543,7 +550,10 @@ impl<D: Disk> Completer<D> {
             match SealedChunk::check(*id, bytes) {
                 Ok(chunk) => good.push(chunk),
                 Err(error) => {
-                    tracing::warn!(%sibling, %error, "another storage node returned a corrupt chunk")
+                    tracing::warn!(%sibling, %error, "another storage node returned a corrupt chunk");
+                    if let Some(audit) = &self.parts.audit {
+                        audit.write(Event::against_server(ROLE, "wrong_chunk", sibling.as_bytes()));
+                    }
                 }
             }
         }

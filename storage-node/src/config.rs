@@ -43,7 +43,7 @@ pub struct Config {
     pub settle: Duration,
     /// `hold`: How long uncommitted chunks are kept. Slower uploads resend them.
     pub hold: Duration,
-    /// `compare_every`: Interval between full comparisons with the committed chunk references.
+    /// `compare_every`: Interval between full comparisons with the committed chunk references. Shorter while nearly full.
     pub compare_every: Duration,
     /// `scrub_every`: Minimum duration of a scrub pass, which verifies all stored data.
     pub scrub_every: Duration,

@@ -589,6 +589,21 @@ impl Index {
         rows.take(limit).map(|_| 1).sum()
     }
 
+    /// The size of `count` surplus chunks, and when their last receipt expires. Chunk IDs are hashes, so the first ones are a
+    /// fair sample.
+    pub(crate) fn measure_surplus(&self, count: u64) -> Result<(u64, u64), IndexError> {
+        const SAMPLE: usize = 4096;
+        let sample = self.surplus(None, SAMPLE)?;
+        let (mut bytes, mut held_until_ms) = (0, 0);
+        for chunk in &sample {
+            if let Some(location) = self.location(&ShardKey::replica(*chunk))? {
+                bytes += u64::from(location.length);
+                held_until_ms = location.keep_until.unix_ms().max(held_until_ms);
+            }
+        }
+        Ok((bytes.saturating_mul(count) / (sample.len() as u64).max(1), held_until_ms))
+    }
+
     /// What was proven last; none if nothing was.
     pub(crate) fn proven(&self) -> Result<Option<Proven>, IndexError> {
         self.load(META, PROVEN)

@@ -375,6 +375,7 @@ impl Node {
                 caught_up,
                 process,
                 config,
+                audit: Some(watch.audit()),
             },
             &tls,
         );

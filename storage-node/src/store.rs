@@ -460,6 +460,12 @@ impl<D: Disk> Store<D> {
         })
     }
 
+    /// Whether the volume or the configured capacity is nearly used up.
+    pub(crate) fn is_nearly_full(&self) -> bool {
+        self.totals().bytes >= self.shared.capacity_bytes / 10 * 9
+            || self.space().is_ok_and(|space| space.is_scarce)
+    }
+
     /// How many bytes of shards the node offers to keep: what it may, and the volume can hold.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let Shared { disk, segment_bytes, segments, offered, capacity_bytes, .. } = &*self.shared;

@@ -298,6 +298,7 @@ impl Nodes {
                 caught_up,
                 process: ProcessWatch::new(&metrics, Arc::clone(&self.tls), None).unwrap(),
                 config,
+                audit: None,
             },
             &self.tls,
         );
