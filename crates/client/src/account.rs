@@ -32,10 +32,12 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
+use crate::history::retention::Unlocked;
 use crate::local::state_dir::StateDir;
 use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
 use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
 use crate::metadata::verify::{Checked, Verifier, user_record};
+use crate::namespace::usage::has_local_custody;
 use crate::session::Session;
 use crate::session::state::SessionState;
 use crate::transport::pinning::{Endpoint, Pinned};
@@ -159,6 +161,14 @@ impl Engine {
         Ok(answer.map_err(|status| ClientError::of_status(&status))?.version)
     }
 
+    /// Whether the servers say that a user's keys are in local custody. False for a name that is not registered.
+    pub async fn has_local_custody(&self, name: &UserName) -> Result<bool, ClientError> {
+        match has_local_custody(&*self.transport, name).await {
+            Err(ClientError::NotFound { .. } | ClientError::UnknownUser { .. }) => Ok(false),
+            answer => answer,
+        }
+    }
+
     /// Makes a new user with a home. Nobody is logged in by it.
     pub async fn register(
         &self,
@@ -236,6 +246,11 @@ impl Engine {
             Err(ClientError::WrongPassword) => Ok(false),
             Err(error) => Err(error),
         }
+    }
+
+    /// Opens the identity key, which signs purges and retention rules. No session is opened.
+    pub async fn unlock(&self, name: &UserName, password: &str) -> Result<Unlocked, ClientError> {
+        Ok(Unlocked(self.account(name, password).await?.opened.keyring.identity))
     }
 
     /// Logs in a user in gateway custody. Whoever keeps the keys elsewhere is refused, and only after the
@@ -317,6 +332,18 @@ impl Engine {
         new: &str,
         open: OpenSessions,
     ) -> Result<Registered, ClientError> {
+        self.recover_at(Custody::Local, name, code, new, open).await
+    }
+
+    /// The same on the user's machine or at a gateway, which never opens the keys of a user in local custody.
+    pub async fn recover_at(
+        &self,
+        host: Custody,
+        name: &UserName,
+        code: &str,
+        new: &str,
+        open: OpenSessions,
+    ) -> Result<Registered, ClientError> {
         let new = parse_password(new)?;
         let code = RecoveryCode::parse(code)?;
         let cluster = self.pinned.cluster;
@@ -330,6 +357,9 @@ impl Engine {
         // no server can wrap a key for a code it does not know.
         let proof: OpProof = decode("user record", &answer.user_proof)?;
         let user = user_record(&proof, &cluster, name)?;
+        if host == Custody::Gateway && user.leaf.custody != host {
+            return Err(ClientError::LocalCustody);
+        }
         let sealed = check_keyring(&user.leaf, &answer.keyring)?;
         let owner = KeyringOwner { cluster, principal: user.leaf.principal };
         let opened = sealed.open_with_recovery(&owner, &code).map_err(|error| match error {

@@ -5,6 +5,7 @@
 //! each on a machine of their own, and is then submitted. Where one signature is enough, the same three
 //! steps follow each other at once.
 
+mod alerts;
 pub(crate) mod audit;
 
 use coffer_model::descriptor::{Descriptor, Followed};

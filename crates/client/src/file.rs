@@ -5,6 +5,7 @@ pub(crate) mod download;
 pub(crate) mod edit;
 pub(crate) mod input;
 pub(crate) mod lease;
+pub(crate) mod ransomware;
 pub(crate) mod reader;
 pub(crate) mod restore;
 pub(crate) mod upload;

@@ -3,7 +3,7 @@
 //! before a byte of it is used.
 //!
 //! Each folder is a layer that uses only those before it: `types`, `util`, `local`, `transport`, `metadata`, `chunk`,
-//! `session`, `namespace`, `history`, `file`, `tree`, `peer`, `admin`, `account`.
+//! `session`, `namespace`, `history`, `file`, `inodes`, `tree`, `peer`, `admin`, `account`.
 //!
 //! Nothing here prints, and no task outlives the session that started it.
 
@@ -12,6 +12,7 @@ pub mod admin;
 mod chunk;
 mod file;
 mod history;
+mod inodes;
 mod local;
 mod metadata;
 mod namespace;
@@ -38,7 +39,14 @@ pub use file::input::PieceStream;
 pub use file::reader::FileReader;
 pub use file::restore::Restored;
 pub use history::past::Moment;
+pub use history::retention::{DirectoryRule, PendingPurge, Retention, Unlocked};
+pub use history::size::{HistoryBytes, HistorySize};
 pub use history::versions::Which;
+pub use inodes::attributes::{AttrChange, InodeInfo, UserXattrs};
+pub use inodes::budget::MemoryBudget;
+pub use inodes::draft::{Draft, LENGTH_MAX};
+pub use inodes::listing::{DirectoryEntry, DirectoryReader};
+pub use inodes::lookup::{Lookup, Vacancy};
 pub use local::cache::{CacheState, ChunkCache, Serving};
 pub use local::state_dir::StateDir;
 pub use namespace::acl::groups::{GroupChange, GroupItem, GroupMember};
@@ -53,6 +61,8 @@ pub use peer::lend::{LendOptions, Lent};
 pub use peer::messages::{Inbox, Incoming, Message, Outgoing, Wanted};
 pub use peer::published::{PublishOptions, PublishPreview, Published};
 pub use session::Session;
+pub use session::bursts::RansomwareWarning;
+pub use session::reports::Suspicion;
 pub use session::state::{SessionFile, SessionState};
 pub use transport::pinning::{
     Authority, Endpoint, Pinned, authority_of, is_user_of, known_clusters,

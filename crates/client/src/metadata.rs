@@ -60,6 +60,10 @@ impl Metadata {
         Self { at: Some(at), ..self.clone() }
     }
 
+    pub(crate) fn strict(&self) -> Self {
+        Self { skipped: None, ..self.clone() }
+    }
+
     /// The revision that is read; 0 for the present.
     pub(crate) fn at(&self) -> u64 {
         self.at.unwrap_or_default()

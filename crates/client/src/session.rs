@@ -1,7 +1,9 @@
 //! A logged-in user. Each operation is a method of [`Session`] in the layer that implements it; [`shared`] holds the state
 //! that they have in common.
 
+pub(crate) mod bursts;
 pub(crate) mod listings;
+pub(crate) mod reports;
 mod shared;
 pub(crate) mod state;
 
@@ -17,6 +19,7 @@ use crate::local::state_dir::StateDir;
 use crate::metadata::Metadata;
 use crate::session::state::SessionState;
 use crate::transport::{ChunkRoute, Reach, Ways};
+use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 
 /// A logged-in user. Clones share everything.
@@ -49,7 +52,23 @@ impl Session {
 
     /// When the session ends by itself, in log time.
     pub fn expires(&self) -> LogTime {
-        self.shared.certificate.certificate.expires
+        self.connection().login().certificate.certificate.expires
+    }
+
+    /// How long the login is still valid, by this machine's clock.
+    pub fn time_left_ms(&self) -> u64 {
+        self.expires().unix_ms().saturating_sub(own_ms())
+    }
+
+    /// Fails if the cluster rejects the login.
+    pub async fn check_login(&self) -> Result<(), ClientError> {
+        let home = self.metadata.own_home();
+        self.metadata.attrs_of(home.inode, &home.vault).await.map(drop)
+    }
+
+    /// The past revision that this session reads; none for the present.
+    pub fn revision(&self) -> Option<u64> {
+        self.metadata.is_past().then(|| self.metadata.at())
     }
 
     /// The state of the cluster.
@@ -105,9 +124,17 @@ impl Session {
         .map_err(|_| ClientError::Stopped)?
     }
 
+    /// Adopts what other processes on this machine have seen of the cluster, so that this one accepts nothing older.
+    pub async fn load_marks(&self) -> Result<(), ClientError> {
+        let connection = Arc::clone(self.connection());
+        tokio::task::spawn_blocking(move || connection.seen.reload())
+            .await
+            .map_err(|_| ClientError::Stopped)?
+    }
+
     /// What names the session.
     pub fn certificate(&self) -> coffer_model::session::CertificateHash {
-        self.connection().credentials.certificate()
+        self.connection().login().credentials.certificate()
     }
 
     /// The root of the user's home.
@@ -119,6 +146,12 @@ impl Session {
     #[must_use]
     pub fn tolerant(&self) -> Self {
         Self { shared: Arc::clone(&self.shared), metadata: self.metadata.tolerant() }
+    }
+
+    /// The same session, whose listings fail if an item fails verification.
+    #[must_use]
+    pub fn strict(&self) -> Self {
+        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.strict() }
     }
 
     /// Takes the failures that a tolerant session has recorded.

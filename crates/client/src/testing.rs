@@ -12,7 +12,8 @@ use coffer_crypto::keyring::{Keyring, KeyringKey, KeyringOwner, RecoveryCode, Se
 use coffer_crypto::random::principal_id;
 use coffer_crypto::sign::IdentityKey;
 use coffer_metadata_core::query::{self, FoundEntry, FoundLeaf, QueryError, Want};
-use coffer_metadata_core::state::{CORE_VERSION_FIRST, CORE_VERSION_MAX, OpRef, row_key};
+use coffer_metadata_core::retention::has_gap;
+use coffer_metadata_core::state::{CORE_VERSION_FIRST, CORE_VERSION_MAX, Event, OpRef, row_key};
 use coffer_metadata_core::{Command, MemoryTables, Overlay, Prepared, Reply, Table, apply};
 use coffer_model::SUITE;
 use coffer_model::bundle::Author;
@@ -30,6 +31,7 @@ use coffer_model::object::{EntryKey, LeafHash, Object, UserLeaf};
 use coffer_model::op::Op;
 use coffer_model::position::Position;
 use coffer_model::receipt::{Flush, Held, Receipt};
+use coffer_model::retention::PurgeTarget;
 use coffer_model::session::SessionProof;
 use coffer_model::signing::{Domain, Signer};
 use coffer_model::ticket::{Grant, Ticket};
@@ -41,6 +43,7 @@ use tonic::{Code, Status};
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
 use crate::local::state_dir::StateDir;
 use crate::metadata::commit::{Signing, Submitted, submit};
+use crate::metadata::verify::id_bytes;
 use crate::session::Session;
 use crate::session::state::SessionState;
 use crate::transport::pinning::Pinned;
@@ -48,6 +51,7 @@ use crate::transport::{Answer, Credentials, PeersTransport, Transport};
 use crate::types::clock::LogClock;
 
 pub(crate) mod peers;
+mod retention;
 
 /// Log time when the cluster begins, in milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
@@ -85,6 +89,8 @@ pub(crate) struct FakeCluster {
     /// How many listings are interrupted at their second page.
     pub(crate) snapshots_lost: AtomicU64,
     pub(crate) known_peers: Mutex<peers::KnownPeers>,
+    /// What clients have reported.
+    pub(crate) reports: Mutex<Vec<pb::ReportFindingRequest>>,
 }
 
 /// A user with what opens the keyring.
@@ -164,6 +170,7 @@ impl FakeCluster {
             page_max: Mutex::new(usize::MAX),
             keep_ms: AtomicU64::new(KEEP_MS),
             snapshots_lost: AtomicU64::new(0),
+            reports: Mutex::default(),
             known_peers: Mutex::default(),
         });
         fake.apply(Command::System(genesis));
@@ -651,6 +658,44 @@ impl Answers<'_> {
                     renewals: found.renewals.into_iter().map(|leaf| self.leaf(leaf)).collect(),
                 }))
             }
+            Query::Retention(asked) => {
+                let after = (!asked.after.is_empty()).then(|| inode(&asked.after));
+                let found = query::retention_ops(
+                    self.tables,
+                    principal,
+                    &inode(&asked.home),
+                    after.as_ref(),
+                );
+                let (events, next) = found.map_err(refused)?;
+                let ops = events.into_iter().map(|Event { at, time }| {
+                    let hash = LeafHash::from_hash(Hash::from_bytes([0; 32]));
+                    let op =
+                        Some(self.leaf(query::FoundLeaf { at, hash, payload: Vec::new(), time }));
+                    pb::RetentionOp { op, log_time_ms: time.unix_ms() }
+                });
+                Answer::Retention(pb::RetentionAnswer {
+                    ops: ops.collect(),
+                    next: next.map(id_bytes).unwrap_or_default(),
+                    hold_ms: query::policy(self.tables).unwrap().hold_ms,
+                })
+            }
+            Query::HistorySize(asked) => {
+                let tag = NameTag::try_from(&asked.tag[..]).ok();
+                let target = PurgeTarget { directory: inode(&asked.directory), tag };
+                let size = query::history_size(self.tables, principal, &target, &asked.after)
+                    .map_err(refused)?;
+                Answer::HistorySize(pb::HistorySizeAnswer {
+                    version_bytes: size.version_bytes,
+                    trash_bytes: size.trash_bytes,
+                    directories: size.directories.into_iter().map(id_bytes).collect(),
+                    deleted_directories: size
+                        .deleted_directories
+                        .into_iter()
+                        .map(id_bytes)
+                        .collect(),
+                    next: size.next.into(),
+                })
+            }
             Query::Request(asked) => {
                 let request = RequestId::try_from(&asked.request[..]).unwrap();
                 let answer = query::answer_to(self.tables, principal, &request).unwrap();
@@ -691,6 +736,7 @@ fn refused(error: QueryError) -> Status {
     match error {
         QueryError::Denied => Status::permission_denied("not allowed"),
         QueryError::NotFound => Status::not_found("not found"),
+        QueryError::Purged => status(Code::FailedPrecondition, "PURGED", "purged", &[]),
         QueryError::NoHistory { .. } => {
             status(Code::FailedPrecondition, "NO_HISTORY", "no history", &[])
         }
@@ -801,6 +847,7 @@ impl FakeCluster {
             known: BTreeMap::new(),
         };
         let (mut entries, mut digests) = (Vec::new(), Vec::new());
+        let (purged, found): (Vec<_>, Vec<_>) = found.into_iter().partition(|it| it.is_purged);
         for found in found {
             if request.digests {
                 digests.push(digest(&found));
@@ -816,6 +863,8 @@ impl FakeCluster {
             proofs: Some(answers.proofs),
             next_page_token: next.map_or(String::new(), |tag| format!("{revision}.{tag}")),
             at: request.at,
+            purged: u32::try_from(purged.len()).unwrap()
+                + u32::from(has_gap(&tables, &directory, request.at).unwrap()),
         };
         state.snapshots.insert(revision, tables);
         Ok(tampered(&self.on_list, answer))
@@ -1003,7 +1052,8 @@ impl Transport for FakeCluster {
     }
 
     fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {
-        unused()
+        let purge_hold_ms = Some(query::policy(&self.state().tables).unwrap().hold_ms);
+        Box::pin(async move { Ok(pb::GetStatusResponse { purge_hold_ms, ..Default::default() }) })
     }
 
     fn find_home<'a>(
@@ -1016,6 +1066,7 @@ impl Transport for FakeCluster {
         let (principal, home) = found.unwrap();
         let used = query::usage(tables, &home).unwrap();
         ready(Ok(pb::FindHomeResponse {
+            local_custody: true,
             home: home.as_bytes().to_vec().into(),
             principal: principal.as_bytes().to_vec().into(),
             used_bytes: used.bytes,
@@ -1031,6 +1082,15 @@ impl Transport for FakeCluster {
         _: pb::ListEventsRequest,
     ) -> Answer<'a, pb::ListEventsResponse> {
         unused()
+    }
+
+    fn report_finding<'a>(
+        &'a self,
+        _: &'a Credentials,
+        report: pb::ReportFindingRequest,
+    ) -> Answer<'a, pb::ReportFindingResponse> {
+        self.reports.lock().unwrap().push(report);
+        Box::pin(std::future::ready(Ok(pb::ReportFindingResponse {})))
     }
 
     fn put_chunks<'a>(

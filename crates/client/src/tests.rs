@@ -31,6 +31,7 @@ use crate::types::progress::{Report, Silent, Tally};
 mod appends;
 mod attacks;
 mod combined;
+mod drafts;
 mod everyday;
 mod fields;
 mod groups;
@@ -39,7 +40,9 @@ mod messages;
 mod peers;
 mod publishing;
 mod questions;
+mod ransomware;
 mod renewals;
+mod retention;
 mod revocations;
 mod searches;
 mod share_moves;
@@ -117,8 +120,9 @@ const MIB: usize = 1 << 20;
 #[tokio::test]
 async fn files_of_every_length_come_back() {
     let world = World::new().await;
-    for length in [0, 1, 4096, 4097, 65_536, MIB - 1, MIB, MIB + 1, 3 * MIB + 17] {
-        let content = noise(length, 1);
+    for (seed, length) in (1..).zip([0, 1, 4096, 4097, 65_536, MIB - 1, MIB, MIB + 1, 3 * MIB + 17])
+    {
+        let content = noise(length, seed);
         let report = world.put("/ada/file", &content).await;
         assert_eq!(report.length, length as u64);
         assert!(world.get("/ada/file").await.unwrap() == content, "{length}");
@@ -638,7 +642,8 @@ async fn an_interrupted_upload_goes_on_where_it_was() {
     assert!(world.get("/ada/file").await.unwrap() == noise(8 * MIB, 1));
     // It is done, so the next one is a new write.
     let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
-    assert_eq!((report.version, report.transfer.slots_sent), (2, 8));
+    let sent = (report.transfer.slots_sent, report.transfer.chunks_skipped);
+    assert_eq!((report.version, sent), (2, (0, 8)), "its chunks are unchanged");
 }
 
 /// Proves S3 of docs/semantics.md.
@@ -697,6 +702,21 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
     let (one, other) = (fs::metadata(&local).unwrap(), fs::metadata(&copy).unwrap());
     assert_eq!((one.len(), one.mtime()), (other.len(), other.mtime()));
     assert!(other.blocks() < 10_000, "holes stay holes");
+
+    // A new version reuses the chunks of every part, and replaces others with holes.
+    let changes =
+        [(0, vec![0; 100]), (8192, vec![0; 100]), (16_383, noise(100, 2)), (16_384, noise(100, 1))];
+    for (slot, bytes) in &changes {
+        file.write_all_at(bytes, slot * CLASS).unwrap();
+    }
+    let report = world.session.put_file(&local, &target, &options, &Silent).await.unwrap();
+    assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (1, 4));
+    for (slot, bytes) in changes {
+        assert_eq!(
+            world.session.read_range(&target, None, slot * CLASS, 100).await.unwrap(),
+            bytes
+        );
+    }
 }
 
 #[tokio::test]

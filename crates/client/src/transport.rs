@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coffer_crypto::sign::SessionKey;
 use coffer_model::id::{ChunkId, ClusterId};
@@ -103,6 +103,30 @@ pub trait Transport: Send + Sync + 'static {
         session: Option<&'a Credentials>,
         request: pb::ListEventsRequest,
     ) -> Answer<'a, pb::ListEventsResponse>;
+    /// Findings of attack detection. Without a session an administrator has signed the request.
+    fn list_findings<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
+        _: pb::ListFindingsRequest,
+    ) -> Answer<'a, pb::ListFindingsResponse> {
+        no_detection()
+    }
+    /// Makes a file a decoy.
+    fn watch_file<'a>(
+        &'a self,
+        _: &'a Credentials,
+        _: pb::WatchFileRequest,
+    ) -> Answer<'a, pb::WatchFileResponse> {
+        no_detection()
+    }
+    /// Reports evidence of an attack.
+    fn report_finding<'a>(
+        &'a self,
+        _: &'a Credentials,
+        _: pb::ReportFindingRequest,
+    ) -> Answer<'a, pb::ReportFindingResponse> {
+        no_detection()
+    }
     /// Stores chunks; `ids` are theirs, in the same order.
     fn put_chunks<'a>(
         &'a self,
@@ -152,6 +176,11 @@ pub trait Transport: Send + Sync + 'static {
     }
 }
 
+/// A simulated cluster answers as a release without attack detection does.
+fn no_detection<'a, T: Send + 'a>() -> Answer<'a, T> {
+    Box::pin(std::future::ready(Err(Status::unimplemented("attack detection"))))
+}
+
 /// Which storage nodes are within reach of this machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
@@ -192,7 +221,7 @@ pub struct Credentials {
     certificate: CertificateHash,
     key: SessionKey,
     /// By whom they are for.
-    latest: Mutex<HashMap<ClusterId, (Instant, Vec<u8>)>>,
+    latest: Mutex<HashMap<ClusterId, (SystemTime, Vec<u8>)>>,
 }
 
 impl Credentials {
@@ -209,7 +238,8 @@ impl Credentials {
     /// The same for one peer, which can show it to nobody else: its id stands in the place of the cluster's.
     pub fn proof_for(&self, audience: ClusterId) -> Vec<u8> {
         let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.retain(|_, (made, _)| made.elapsed() < PROOF_AGE_MAX);
+        // The monotonic clock stands still during a suspend.
+        latest.retain(|_, (made, _)| made.elapsed().is_ok_and(|age| age < PROOF_AGE_MAX));
         if let Some((_, proof)) = latest.get(&audience) {
             return proof.clone();
         }
@@ -222,7 +252,7 @@ impl Credentials {
             expires_unix_ms: now_ms.saturating_add(PROOF_MS_MAX),
         }
         .sign(&self.key);
-        latest.insert(audience, (Instant::now(), proof.clone()));
+        latest.insert(audience, (SystemTime::now(), proof.clone()));
         proof
     }
 

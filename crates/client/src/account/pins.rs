@@ -120,7 +120,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (ada, _) = (cluster.register("ada").await, cluster.register("bob").await);
         let (bob, state_dir) = ("bob".parse().unwrap(), StateDir::at(dir.path()));
-        let known = cluster.login(&ada, &state_dir).await.accept_key(&bob).await.unwrap();
+        let known = cluster.login(&ada, &state_dir).await.accept_key(&bob, None).await.unwrap();
         let engine = Engine::over(Arc::clone(&cluster) as _, cluster.pinned(), state_dir);
         let mut account = account(&ada);
         let old = ada.leaf.identity;

@@ -59,7 +59,7 @@ impl Session {
     /// The sessions of the user that are open, the oldest first.
     pub async fn open_sessions(&self) -> Result<Vec<SessionInfo>, ClientError> {
         let mut opened = self.opened_lately().await?;
-        let this = self.connection().credentials.certificate();
+        let this = self.connection().login().credentials.certificate();
         opened.entry(this).or_default();
         let ids: Vec<CertificateHash> = opened.keys().copied().collect();
         let mut open = Vec::new();
@@ -144,6 +144,6 @@ impl Session {
     /// Ends the session in the log, so that its key counts no more. The caller wipes the session file,
     /// whatever this comes to.
     pub async fn close(&self) -> Result<(), ClientError> {
-        self.close_session(self.signed_certificate().clone()).await
+        self.close_session(self.connection().login().certificate.clone()).await
     }
 }

@@ -9,15 +9,17 @@ mod seals;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use coffer_model::audit::{EVENT_QUERY_MS_MAX, EventQuery};
-use coffer_model::id::ClusterId;
+use coffer_model::hash::payload_hash;
+use coffer_model::id::{ClusterId, InodeId};
 use coffer_model::signing::Signer;
 use coffer_proto::v1 as pb;
 use serde_json::Value;
 
 pub use self::seals::{LogCheck, LogReport};
 use crate::admin::Administration;
+use crate::metadata::connection::Connection;
 use crate::session::Session;
-use crate::transport::{Credentials, Transport};
+use crate::transport::Transport;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 
@@ -33,10 +35,8 @@ pub struct AuditEvent {
     pub line: String,
     /// The same, parsed.
     pub fields: Value,
-    /// The name of whoever did it, by the word of a server.
-    pub user: Option<String>,
-    /// For whom something is from then on, by name.
-    pub people: Vec<String>,
+    /// The names of the users and groups in it, by ID and by the word of a server.
+    pub names: BTreeMap<String, String>,
     /// The member that has it.
     pub member: String,
 }
@@ -51,12 +51,69 @@ impl AuditEvent {
     pub fn text(&self, field: &str) -> Option<&str> {
         self.fields[field].as_str()
     }
+
+    /// The name of the user who acted.
+    pub fn user(&self) -> Option<String> {
+        self.name(&self.fields["principal"])
+    }
+
+    /// The names of the users and groups in a field that is a list of IDs.
+    pub fn named(&self, field: &str) -> Vec<String> {
+        list(&self.fields[field]).filter_map(|id| self.name(id)).collect()
+    }
+
+    /// The access that a share added or changed.
+    pub fn granted(&self) -> Vec<pb::AuditGrant> {
+        let grant = |grant: &Value| {
+            Some(pb::AuditGrant {
+                name: self.name(&grant["principal"])?,
+                role: grant["role"].as_str()?.to_owned(),
+                until_ms: grant["until_ms"].as_u64().unwrap_or(0),
+            })
+        };
+        list(&self.fields["granted"]).filter_map(grant).collect()
+    }
+
+    /// The files and directories that it is about.
+    pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
+        list(&self.fields["ids"]).filter_map(|id| id.as_str()?.parse().ok())
+    }
+
+    /// The directory that contains them, if the event names it.
+    pub fn directory(&self) -> Option<InodeId> {
+        self.text("in")?.parse().ok()
+    }
+
+    fn parse(line: String, names: &BTreeMap<String, String>, member: &str) -> Option<Self> {
+        let fields: Value = serde_json::from_str(&line).ok()?;
+        let granted = list(&fields["granted"]).map(|grant| &grant["principal"]);
+        let ids = list(&fields["people"])
+            .chain(list(&fields["revoked"]))
+            .chain(granted)
+            .chain([&fields["principal"]]);
+        let names = ids.filter_map(|id| names.get_key_value(id.as_str()?));
+        let names = names.map(|(id, name)| (id.clone(), name.clone())).collect();
+        Some(Self { line, fields, names, member: member.to_owned() })
+    }
+
+    fn name(&self, id: &Value) -> Option<String> {
+        self.names.get(id.as_str()?).cloned()
+    }
+
+    /// Identifies the line within a page.
+    fn digest(&self) -> String {
+        payload_hash(self.line.as_bytes()).to_string()[..16].to_owned()
+    }
+}
+
+fn list(value: &Value) -> impl Iterator<Item = &Value> {
+    value.as_array().into_iter().flatten()
 }
 
 /// Who asks.
 enum Asks<'a> {
-    User(&'a Credentials),
-    Administrator(ClusterId, &'a dyn Signer),
+    User(&'a Connection),
+    Administrator(ClusterId, &'a (dyn Signer + Sync)),
 }
 
 /// The lines of one member, page by page.
@@ -65,6 +122,18 @@ struct Pages {
     token: String,
     events: VecDeque<AuditEvent>,
     is_over: bool,
+    /// The token with which `events` was fetched.
+    fetched_with: String,
+    /// The digest of the last line that was taken from that page; empty if none was.
+    taken: String,
+}
+
+impl Pages {
+    fn take(&mut self) -> Option<AuditEvent> {
+        let event = self.events.pop_front()?;
+        self.taken = if self.events.is_empty() { String::new() } else { event.digest() };
+        Some(event)
+    }
 }
 
 /// Lines of all members, the oldest first.
@@ -85,8 +154,7 @@ impl Session {
     /// home.
     pub async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>, ClientError> {
         let connection = self.connection();
-        let asks = Asks::User(&connection.credentials);
-        AuditEvents::begin(&*connection.transport, asks, query).await
+        AuditEvents::begin(&*connection.transport, Asks::User(connection), query).await
     }
 }
 
@@ -94,7 +162,7 @@ impl Administration {
     /// All lines of the audit log that are asked for. Users see that somebody looked at theirs.
     pub async fn audit_events<'a>(
         &'a self,
-        administrator: &'a dyn Signer,
+        administrator: &'a (dyn Signer + Sync),
         query: EventQuery,
     ) -> Result<AuditEvents<'a>, ClientError> {
         let asks = Asks::Administrator(self.cluster(), administrator);
@@ -125,6 +193,8 @@ impl<'a> AuditEvents<'a> {
                 token: String::new(),
                 events: VecDeque::new(),
                 is_over: !member.reachable,
+                fetched_with: String::new(),
+                taken: String::new(),
             });
         }
         let (remembered, known, gives_all) = (VecDeque::new(), BTreeSet::new(), false);
@@ -147,6 +217,35 @@ impl<'a> AuditEvents<'a> {
         &self.silent
     }
 
+    /// A token with which another reader of the same query continues after the lines returned so far; none at the end.
+    pub fn position(&self) -> Option<String> {
+        let places = self.members.iter().filter_map(|pages| match pages.events.is_empty() {
+            true if pages.is_over => None,
+            true => Some(format!("{}:{}:", pages.member, pages.token)),
+            false => Some(format!("{}:{}:{}", pages.member, pages.fetched_with, pages.taken)),
+        });
+        Some(places.collect::<Vec<_>>().join(";")).filter(|position| !position.is_empty())
+    }
+
+    /// Continues at a [position](Self::position).
+    pub fn resume(&mut self, position: &str) -> Result<(), ClientError> {
+        let places = position.split(';').map(|place| {
+            let (member, rest) = place.split_once(':')?;
+            Some((member, rest.split_once(':')?))
+        });
+        let places: BTreeMap<_, _> =
+            places.collect::<Option<_>>().ok_or(ClientError::WrongPageToken)?;
+        for pages in &mut self.members {
+            match places.get(&*pages.member) {
+                Some((token, taken)) => {
+                    (pages.token, pages.taken) = ((*token).to_owned(), (*taken).to_owned())
+                }
+                None => pages.is_over = true,
+            }
+        }
+        Ok(())
+    }
+
     /// The next line; none where there are no more.
     pub async fn next(&mut self) -> Result<Option<AuditEvent>, ClientError> {
         loop {
@@ -157,7 +256,7 @@ impl<'a> AuditEvents<'a> {
             }
             let first = self.members.iter_mut().filter(|pages| !pages.events.is_empty());
             let first = first.min_by_key(|pages| pages.events.front().map(AuditEvent::time_ms));
-            let Some(event) = first.and_then(|pages| pages.events.pop_front()) else {
+            let Some(event) = first.and_then(Pages::take) else {
                 return Ok(None);
             };
             // Where the leader changed, two members may have been sent one line.
@@ -187,8 +286,9 @@ impl<'a> AuditEvents<'a> {
             ..self.query.clone()
         };
         let answer = match &self.asks {
-            Asks::User(credentials) => {
-                self.transport.list_events(Some(credentials), request(query, None)).await
+            Asks::User(connection) => {
+                let login = connection.login();
+                self.transport.list_events(Some(&login.credentials), request(query, None)).await
             }
             Asks::Administrator(cluster, signer) => {
                 let signed_until_ms = own_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
@@ -205,21 +305,18 @@ impl<'a> AuditEvents<'a> {
         match answer.map_err(|error| ClientError::of_status(&error)) {
             Ok(answer) => {
                 pages.is_over = answer.next_page_token.is_empty();
-                pages.token = answer.next_page_token;
-                for line in answer.events {
-                    // A line that is none says nothing.
-                    let Ok(fields) = serde_json::from_str::<Value>(&line) else { continue };
-                    let named = |id: &Value| answer.names.get(id.as_str()?).cloned();
-                    let user = named(&fields["principal"]);
-                    let people = fields["people"].as_array().map(Vec::as_slice);
-                    let people = people.unwrap_or_default().iter().filter_map(named).collect();
-                    pages.events.push_back(AuditEvent {
-                        line,
-                        fields,
-                        user,
-                        people,
-                        member: answer.member.clone(),
-                    });
+                pages.fetched_with = std::mem::replace(&mut pages.token, answer.next_page_token);
+                // A line that is none says nothing.
+                let lines = answer.events.into_iter();
+                pages.events = lines
+                    .filter_map(|it| AuditEvent::parse(it, &answer.names, &answer.member))
+                    .collect();
+                if !pages.taken.is_empty() {
+                    let taken = pages.events.iter().position(|event| event.digest() == pages.taken);
+                    pages.events.drain(..taken.map_or(0, |at| at + 1));
+                }
+                if pages.events.is_empty() {
+                    pages.taken.clear();
                 }
             }
             // The others have the lines of other times.
@@ -251,5 +348,6 @@ fn request(
         page_size: query.page_size,
         signed_until_ms: query.signed_until_ms,
         signature,
+        ..pb::ListEventsRequest::default()
     }
 }

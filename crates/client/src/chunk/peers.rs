@@ -138,7 +138,8 @@ impl Sources {
         let chunk_ids = vec![Bytes::copy_from_slice(chunk.as_bytes())];
         let mut request = Request::new(pb::GetChunksRequest { ticket: ticket.clone(), chunk_ids });
         let audience = ClusterId::from_bytes(*id.as_bytes());
-        let proof = MetadataValue::from_bytes(&self.connection.credentials.proof_for(audience));
+        let proof =
+            MetadataValue::from_bytes(&self.connection.login().credentials.proof_for(audience));
         request.metadata_mut().insert_bin(PROOF_HEADER, proof);
         let mut client = ChunkServiceClient::new(peer.channel.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -256,8 +256,10 @@ impl HomeTicket {
         let asked = TICKET_BYTES.max(bytes).min(TICKET_BYTES_MAX);
         let request = pb::IssueWriteTicketRequest { inode: self.home.clone(), bytes: asked };
         let issued = Instant::now();
-        let answer =
-            connection.transport.issue_write_ticket(&connection.credentials, request).await?;
+        let answer = connection
+            .transport
+            .issue_write_ticket(&connection.login().credentials, request)
+            .await?;
         connection.clock.note(answer.log_time_ms);
         let signed = answer.ticket;
         *held = Some(Ticket {
@@ -285,9 +287,10 @@ async fn put(
     let bytes = asked.iter().map(|(_, length)| u64::from(*length)).sum();
     let ids: Vec<ChunkId> = asked.iter().map(|(id, _)| *id).collect();
     let sealed: Vec<Bytes> = chunks.into_iter().map(|chunk| chunk.bytes).collect();
+    let login = connection.login();
     let answer = with_ticket(connection, tickets, bytes, |ticket| {
         let request = pb::PutChunksRequest { ticket, chunks: sealed.clone(), layout_version: 0 };
-        connection.transport.put_chunks(&connection.credentials, &ids, request)
+        connection.transport.put_chunks(&login.credentials, &ids, request)
     })
     .await?;
     let verified = verify_receipts(connection, asked, answer.stored, true).await?;
@@ -303,9 +306,10 @@ async fn renew(
     asked: Vec<(ChunkId, u32)>,
 ) -> Result<Vec<Result<Renewed, ClientError>>, ClientError> {
     let chunk_ids: Vec<Bytes> = asked.iter().map(|(id, _)| chunk_bytes(id)).collect();
+    let login = connection.login();
     let answer = with_ticket(connection, tickets, 0, |ticket| {
         let request = pb::RenewReceiptsRequest { ticket, chunk_ids: chunk_ids.clone() };
-        connection.transport.renew_receipts(&connection.credentials, request)
+        connection.transport.renew_receipts(&login.credentials, request)
     })
     .await?;
     let unknown: BTreeSet<usize> =
@@ -328,13 +332,14 @@ async fn get(
 ) -> Result<Vec<Result<Fetched, ClientError>>, ClientError> {
     let request =
         pb::GetChunksRequest { ticket, chunk_ids: asked.iter().map(chunk_bytes).collect() };
-    let answer = match connection.transport.get_chunks(&connection.credentials, request).await {
-        Ok(answer) => answer,
-        Err(status) if is_ticket_refused(&status) => {
-            return Ok(asked.iter().map(|_| Ok(Fetched::Refused)).collect());
-        }
-        Err(status) => return Err(ClientError::of_status(&status)),
-    };
+    let answer =
+        match connection.transport.get_chunks(&connection.login().credentials, request).await {
+            Ok(answer) => answer,
+            Err(status) if is_ticket_refused(&status) => {
+                return Ok(asked.iter().map(|_| Ok(Fetched::Refused)).collect());
+            }
+            Err(status) => return Err(ClientError::of_status(&status)),
+        };
     if answer.fetched.len() != asked.len() {
         return Err(ClientError::tampered("the number of chunks does not match the request"));
     }

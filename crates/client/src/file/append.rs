@@ -208,7 +208,7 @@ impl Session {
         tally.slot_changes((changes.len() * SLOT_CHANGE_BYTES) as u64);
         let slots: BTreeSet<u64> = changes.iter().map(|(slot, _): &(u64, Slot)| *slot).collect();
         let plan = Plan { old_length, length, offset, bytes: &[] };
-        let mut manifest = self.manifest_for(content, &plan, &slots).await?;
+        let mut manifest = self.manifest_for(content, plan.length, &slots).await?;
         manifest.change(length.div_ceil(class.bytes()), &changes)?;
         Ok(Made {
             length,

@@ -25,7 +25,7 @@ use crate::file::upload::{Seal, earliest, listed};
 use crate::history::versions::Which;
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::metadata::inode::{
-    Found, Keys, attrs_and_head, open_attributes, seal_attributes, seal_version_info,
+    Found, Keys, Secret, attrs_and_head, open_attributes, seal_attributes, seal_version_info,
 };
 use crate::metadata::verify::{Checked, Listing, Vault};
 use crate::namespace::names::check_etag;
@@ -341,7 +341,7 @@ impl Session {
             class,
             vault: Arc::clone(&content.vault),
         });
-        let mut manifest = self.manifest_for(content, plan, &slots).await?;
+        let mut manifest = self.manifest_for(content, plan.length, &slots).await?;
         let stored: Vec<(u64, Slot, Option<LogTime>)> = stream::iter(slots)
             .map(|slot| self.edit_slot(content, plan, &seal, slot, tally))
             .buffered(SLOTS_IN_FLIGHT)
@@ -427,7 +427,7 @@ impl Session {
     pub(crate) async fn manifest_for(
         &self,
         content: &Content,
-        plan: &Plan<'_>,
+        length: u64,
         slots: &BTreeSet<u64>,
     ) -> Result<Manifest, ClientError> {
         if content.inline.is_some() {
@@ -436,7 +436,7 @@ impl Session {
         let head = &content.head;
         // A shorter file is cut along the path to its new last slot; new slots hang from the pages
         // above the old last one.
-        let last = plan.length.div_ceil(head.class.bytes()).saturating_sub(1);
+        let last = length.div_ceil(head.class.bytes()).saturating_sub(1);
         let touched: BTreeSet<u64> = match head.slots.checked_sub(1) {
             Some(old_last) => {
                 slots.iter().chain([&last]).map(|slot| *slot.min(&old_last)).collect()
@@ -492,29 +492,47 @@ impl Session {
         path: &RemotePath,
         change: impl Fn(&mut Attrs),
     ) -> Result<(), ClientError> {
+        let changed = |attrs: &Attrs| {
+            let mut attrs = attrs.clone();
+            change(&mut attrs);
+            Ok(attrs)
+        };
+        self.try_set_attributes(path, changed).await.map(drop)
+    }
+
+    /// Replaces the attributes at a path, and returns its inode with the new ones.
+    pub(crate) async fn try_set_attributes(
+        &self,
+        path: &RemotePath,
+        changed: impl Fn(&Attrs) -> Result<Attrs, ClientError>,
+    ) -> Result<(InodeId, Attrs), ClientError> {
         let mut attempts = self.attempts(path.to_string());
         loop {
-            let op = match self.place_to_change(path, attrs_and_head()).await? {
-                Place::Top | Place::Way(_) => {
-                    return Err(ClientError::Denied {
-                        what: "cannot write to `/`; use a path inside a home directory".to_owned(),
-                    });
-                }
-                Place::Home(root) => {
-                    let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
-                    let key = Keys::Directory(&root);
-                    self.attrs_op(&root.vault, root.inode, key, &attrs, &change)?
-                }
-                Place::Name(located) => {
-                    let found = located.live(path)?;
-                    let (key, attrs) = (found.secret.keys()?, found.attrs.as_ref());
-                    let attrs =
-                        attrs.ok_or_else(|| ClientError::tampered("an inode has no attributes"))?;
-                    self.attrs_op(&found.vault, found.inode(), key, attrs, &change)?
-                }
-            };
+            let (inode, vault, secret, existing) =
+                match self.place_to_change(path, attrs_and_head()).await? {
+                    Place::Top | Place::Way(_) => {
+                        return Err(ClientError::Denied {
+                            what: "cannot write to `/`; use a path inside a home directory"
+                                .to_owned(),
+                        });
+                    }
+                    Place::Home(root) => {
+                        let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
+                        (root.inode, Arc::clone(&root.vault), Secret::Directory(root), Some(attrs))
+                    }
+                    Place::Name(located) => {
+                        let found = located.live(path)?;
+                        (found.inode(), found.vault, found.secret, found.attrs)
+                    }
+                };
+            let keys = secret.keys()?;
+            let existing =
+                existing.ok_or_else(|| ClientError::tampered("an inode has no attributes"))?;
+            let attrs =
+                changed(&open_attributes(&self.connection().cluster, inode, keys, &existing)?)?;
+            let op = self.attrs_op(&vault, inode, keys, &existing, &|it| it.clone_from(&attrs))?;
             match self.metadata.changes()?.apply(op).await? {
-                Ok(_) => return self.save_marks_if_due().await,
+                Ok(_) => return self.save_marks_if_due().await.map(|()| (inode, attrs)),
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }

@@ -26,6 +26,7 @@ use crate::metadata::inode::{FileKeys, Found, open_version_info};
 use crate::metadata::verify::{Checked, Vault};
 use crate::namespace::resolve::SMALL_FILE_SLOTS;
 use crate::session::Session;
+use crate::session::reports::Suspicion;
 use crate::types::error::ClientError;
 
 /// Slots of one file under way at a time; their bytes are bounded by the session's budget.
@@ -175,6 +176,10 @@ impl Range {
         Ok(Arc::new(Self { from, to, slots, ticket: Mutex::new((ticket, Instant::now())) }))
     }
 
+    pub(crate) fn contains(&self, slot: u64) -> bool {
+        (self.from..self.to).contains(&slot)
+    }
+
     fn chunk(&self, slot: u64) -> Option<SlotChunk> {
         let at = self.slots.binary_search_by_key(&slot, |(slot, _)| *slot).ok()?;
         self.slots.get(at).map(|(_, chunk)| *chunk)
@@ -204,9 +209,14 @@ impl Session {
         Ok(content)
     }
 
-    async fn range(&self, content: &Content, from: u64) -> Result<Arc<Range>, ClientError> {
+    /// The range of slots that contains `from`.
+    pub(crate) async fn range(
+        &self,
+        content: &Content,
+        from: u64,
+    ) -> Result<Arc<Range>, ClientError> {
         if let Some(first) = content.first.as_ref()
-            && (first.from..first.to).contains(&from)
+            && first.contains(from)
         {
             return Ok(Arc::clone(first));
         }
@@ -350,6 +360,7 @@ impl Session {
                     (Some(peer), Some(sources)) => sources.lied(peer),
                     _ => self.connection().transport.doubt(),
                 }
+                self.report(Suspicion::WrongChunk).await;
                 let bytes = self.fetch(&content, &job, &chunk).await?;
                 let opened = self.compute(move || {
                     open(check(bytes).map_err(|error| ClientError::tampered(error.to_string()))?)
@@ -358,6 +369,20 @@ impl Session {
             }
         };
         Ok(Some((opened, job.room)))
+    }
+
+    /// Fetches and decrypts one slot of a range; none for a hole.
+    pub(crate) async fn read_slot(
+        &self,
+        content: Arc<Content>,
+        range: Arc<Range>,
+        slot: u64,
+    ) -> Result<Option<Plaintext>, ClientError> {
+        let Some(chunk) = range.chunk(slot) else { return Ok(None) };
+        let room = Some(self.chunks().reserve_download(u64::from(chunk.length)).await?);
+        let job = Job { slot, chunk: Some(chunk), range, room };
+        let opened = self.open_slot(content, job, |_, plaintext| Ok(plaintext)).await?;
+        Ok(opened.map(|(plaintext, _)| plaintext))
     }
 
     /// Whether bytes that are there are those of a slot: sealed once more, they give its chunk.
@@ -561,6 +586,9 @@ impl FileReader {
         let mut ahead = self.opened.take().unwrap_or_else(|| self.ahead());
         let next = ahead.try_next().await;
         self.opened = Some(ahead);
+        if let Some(suspicion) = next.as_ref().err().and_then(Suspicion::of) {
+            self.session.report(suspicion).await;
+        }
         let Some(opened) = next? else { return Ok(None) };
         let class = self.content.head.class.bytes();
         let start = opened.slot * class;

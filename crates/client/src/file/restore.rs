@@ -97,7 +97,7 @@ impl Session {
                     return Err(ClientError::Exists { what: path.to_string() });
                 }
                 // Where it was moved to, it may have got others.
-                let version = self.last_version(&period).await?;
+                let version = self.version_when_gone(path, &period).await?;
                 Item { parent: period.parent, found: period.found, version, shown }
             }
             Which::Version(number) => {
@@ -118,7 +118,7 @@ impl Session {
                     periods => periods?.into_iter().rfind(is_row),
                 };
                 if let Some(period) = row {
-                    let version = self.last_version(&period).await?;
+                    let version = self.version_when_gone(path, &period).await?;
                     return Ok(Item { parent: period.parent, found: period.found, version, shown });
                 }
                 let then = match revision < history_since(self).await? {
@@ -139,6 +139,29 @@ impl Session {
                 }
             }
         })
+    }
+
+    /// The version that a file had when it left a path; none for a directory. No other stands in for one that was purged.
+    async fn version_when_gone(
+        &self,
+        path: &RemotePath,
+        period: &Period,
+    ) -> Result<Option<u64>, ClientError> {
+        let version = self.last_version(period).await?;
+        if version.is_none() && period.found.file_keys().is_some() {
+            return Err(ClientError::Purged);
+        }
+        // A file that lives on may have lost just that version.
+        let has_moved = version.is_some() && period.gone.is_some_and(|gone| gone.how == How::Moved);
+        if let Some(left) = period.to.filter(|_| has_moved)
+            && let Err(error) = self.found_at(path, left).await
+            && (matches!(error, ClientError::Purged)
+                || error.is_verification_failure()
+                || error.is_temporary())
+        {
+            return Err(error);
+        }
+        Ok(version)
     }
 
     /// What a path led to at a revision, and the directory it was in.

@@ -6,6 +6,7 @@
 
 mod goal;
 mod named;
+mod previous;
 mod seal;
 
 use std::fs::File;
@@ -31,9 +32,11 @@ use tokio::sync::OwnedSemaphorePermit;
 
 use self::goal::Goal;
 use self::named::NamedRequest;
+use self::previous::PreviousChunks;
 pub(crate) use self::seal::{Seal, class_bytes};
 use crate::chunk::manifest::Manifest;
 use crate::file::lease::{Promise, due};
+use crate::file::ransomware::looks_encrypted;
 use crate::local::cache::ChunkCache;
 use crate::local::journal::{JOURNALED_BYTES_MIN, Stamp};
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
@@ -267,7 +270,10 @@ impl Session {
         let mut unsure: Option<ClientError> = None;
         let mut attempts = self.attempts(target.path);
         let (mut sealed_anew, mut is_elsewhere) = (false, false);
+        // The generation of the directory's key with which the key of a stream was first sent.
+        let mut sent_under = None;
         let mut request = NamedRequest::of(content.named);
+        let revision = self.begin_change();
         loop {
             if std::mem::take(&mut is_elsewhere)
                 || self.must_resolve(&target.parent, target.found.as_ref())
@@ -307,14 +313,32 @@ impl Session {
             self.renew_if_due(&mut current.promise, &current.changes, current.found).await?;
             let op = goal.op(self.connection().cluster, &target, &content, &current)?;
             let (slot_bytes, etag) = (op.slot_bytes(), op.etag(&self.connection().cluster));
+            let generation = target.parent.generation;
+            let is_exposed = content.seed.is_some()
+                && matches!(goal, Goal::New { .. })
+                && *sent_under.get_or_insert(generation) != generation;
             let outcome = self.metadata.changes()?.apply(op.named(request.id())).await?;
             content.tally.slot_changes(slot_bytes);
             match outcome {
                 Ok(_) => {
+                    if is_exposed {
+                        // A revoked user could get the key from the rejected op, and read later versions.
+                        drop(attempts);
+                        Box::pin(self.rotate_one(&remote_path(target.path)?)).await?;
+                    }
                     if let Some((cache, chunks)) = current.kept.take() {
                         let (inode, version) = (goal.inode(), goal.version());
                         blocking(move || Ok(cache.finish(inode, version, &chunks))).await?;
                     }
+                    let is_overwrite = matches!(goal, Goal::Existing(_));
+                    let random_after = current.is_random.then_some(revision);
+                    self.bursts().wrote(
+                        target.path,
+                        target.parent.inode,
+                        random_after,
+                        is_overwrite,
+                    );
+                    self.check_for_ransomware(false).await;
                     return Ok(Committed { version: goal.number(), length: current.length, etag });
                 }
                 Err(Rejection::Conflict { .. }) if content.is_guarded() => {
@@ -432,10 +456,12 @@ impl Session {
         }
 
         let mut staging = self.staging(target, &seal, content).await?;
+        let previous = goal.previous(class);
+        staging.first_base = previous.as_ref().map_or(Base::Empty, PreviousChunks::base);
         let long = content.source.length().is_none_or(|length| length >= FILE_BYTES_MIN);
         let cache = if long { self.sources().cache() } else { None };
-        let mut kept = Vec::new();
-        let slots = self.read_slots(content.source.clone(), class, first);
+        let (mut kept, mut is_random) = (Vec::new(), false);
+        let slots = self.read_slots(content.source.clone(), class, first, previous);
         let staged_slots = staging.found;
         let mut stored = slots
             .map_ok(|part| self.store_slot(&seal, part, staged_slots, content, cache.clone()))
@@ -455,9 +481,10 @@ impl Session {
             if done.slot > 0 && done.slot.is_multiple_of(PART_SLOTS) {
                 self.stage(&mut staging, done.slot, &seal, target, content).await?;
             }
-            if cache.is_some() {
-                kept.extend(done.entry.map(|entry| entry.chunk));
+            if let (Some(_), Some(Slot::Chunk(entry))) = (&cache, done.entry) {
+                kept.push(entry.chunk);
             }
+            is_random |= done.is_random;
             staging.take(done, self.connection().clock.now());
         }
         drop(stored);
@@ -468,13 +495,14 @@ impl Session {
             length: staging.length,
             class,
             inline: None,
-            base: if staging.leaf.is_some() { Base::Staged } else { Base::Empty },
+            base: staging.base(),
             root: staging.manifest.root,
             slots,
             changes: staging.changes,
             found: staging.found,
             promise: staging.promise,
             kept: cache.map(|cache| (cache, kept)),
+            is_random,
         })
     }
 
@@ -504,8 +532,9 @@ impl Session {
         source: Source,
         class: ChunkClass,
         first: Option<Vec<u8>>,
+        previous: Option<PreviousChunks>,
     ) -> impl futures_util::Stream<Item = Result<Part, ClientError>> + Send + '_ {
-        let start = Reader { source, slot: 0, first, ended: false };
+        let start = Reader { source, slot: 0, first, previous, ended: false };
         stream::try_unfold(start, move |mut reader| async move {
             let offset = reader.slot * class.bytes();
             let over = reader.source.length().is_some_and(|length| offset >= length);
@@ -518,6 +547,10 @@ impl Session {
                 // They come when their sender likes. Room that was taken before would be kept from others till then.
                 bytes = Some(reader.source.read_off(offset, class_bytes(class)).await?);
             }
+            let previous = match &mut reader.previous {
+                Some(chunks) => chunks.at(self, reader.slot).await?,
+                None => None,
+            };
             let room = self.chunks().reserve_upload(class.bytes().min(left)).await?;
             let bytes = match bytes {
                 Some(bytes) => bytes,
@@ -527,7 +560,7 @@ impl Session {
                 return Ok(None);
             }
             reader.ended = bytes.len() < class_bytes(class);
-            let part = Part { slot: reader.slot, bytes, room };
+            let part = Part { slot: reader.slot, bytes, previous, room };
             reader.slot += 1;
             Ok(Some((part, reader)))
         })
@@ -542,14 +575,16 @@ impl Session {
         content: &NewContent<'_>,
         cache: Option<Arc<ChunkCache>>,
     ) -> Result<StoredSlot, ClientError> {
-        let Part { slot, bytes, room } = part;
+        let Part { slot, bytes, previous, room } = part;
         let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+        let is_random = slot == 0 && looks_encrypted(&bytes);
         let sealer = Arc::clone(seal);
-        let sealed = self.compute(move || sealer.slot(slot, bytes)).await??;
+        let sealed = self.compute(move || sealer.slot_replacing(slot, bytes, previous)).await??;
         let Some((chunk, entry)) = sealed else {
             content.tally.hole();
             content.progress.bytes(length);
-            return Ok(StoredSlot { slot, length, entry: None, keep_until: None });
+            let entry = previous.map(|_| Slot::Hole);
+            return Ok(StoredSlot { slot, length, entry, keep_until: None, is_random });
         };
         if let Some(cache) = cache {
             let (id, sealed) = chunk.parts();
@@ -564,13 +599,15 @@ impl Session {
             content.tally.chunk(false, 0);
             None
         } else {
-            let stored = self.chunks().store(seal.vault.inode(), chunk, content.resumed).await?;
+            // An unchanged chunk is sent only if the nodes have lost it.
+            let ask_first = content.resumed || previous == Some(entry);
+            let stored = self.chunks().store(seal.vault.inode(), chunk, ask_first).await?;
             content.tally.chunk(stored.sent, u64::from(entry.length));
             Some(stored.keep_until)
         };
         drop(room);
         content.progress.bytes(length);
-        Ok(StoredSlot { slot, length, entry: Some(entry), keep_until })
+        Ok(StoredSlot { slot, length, entry: Some(Slot::Chunk(entry)), keep_until, is_random })
     }
 
     /// What an earlier attempt of a resumed write has staged.
@@ -626,7 +663,7 @@ impl Session {
             slots,
             root: staging.manifest.root,
         };
-        let base = if staging.leaf.is_some() { Base::Staged } else { Base::Empty };
+        let base = staging.base();
         let staged = Change { key, expected: staging.leaf, leaf };
         let next = LeafHash::of(
             &seal.cluster,
@@ -734,6 +771,8 @@ struct Uploaded {
     promise: Promise,
     /// What this machine keeps of it for others.
     kept: Option<(Arc<ChunkCache>, Vec<ChunkId>)>,
+    /// Whether the plaintext looks encrypted.
+    is_random: bool,
 }
 
 impl Uploaded {
@@ -742,6 +781,7 @@ impl Uploaded {
             inode: seal.inode,
             length,
             class: ChunkClass::Large,
+            is_random: looks_encrypted(&content),
             inline: Some(content),
             base: Base::Empty,
             root: None,
@@ -760,6 +800,8 @@ struct Staging {
     changes: Vec<(u64, Slot)>,
     promise: Promise,
     length: u64,
+    /// What the first part is applied to.
+    first_base: Base,
     /// The partial version's leaf.
     leaf: Option<LeafHash>,
     /// How many slots an earlier attempt has staged, and to which root they led.
@@ -774,15 +816,20 @@ impl Staging {
             changes: Vec::new(),
             promise: Promise::of(home),
             length: 0,
+            first_base: Base::Empty,
             leaf: None,
             found: 0,
             found_root: None,
         }
     }
 
+    fn base(&self) -> Base {
+        if self.leaf.is_some() { Base::Staged } else { self.first_base }
+    }
+
     fn take(&mut self, stored: StoredSlot, now: LogTime) {
         self.length += stored.length;
-        self.changes.extend(stored.entry.map(|chunk| (stored.slot, Slot::Chunk(chunk))));
+        self.changes.extend(stored.entry.map(|entry| (stored.slot, entry)));
         self.promise.add(now, stored.keep_until);
     }
 }
@@ -799,6 +846,7 @@ struct Reader {
     source: Source,
     slot: u64,
     first: Option<Vec<u8>>,
+    previous: Option<PreviousChunks>,
     ended: bool,
 }
 
@@ -806,6 +854,7 @@ struct Reader {
 struct Part {
     slot: u64,
     bytes: Vec<u8>,
+    previous: Option<SlotChunk>,
     room: OwnedSemaphorePermit,
 }
 
@@ -813,8 +862,11 @@ struct Part {
 struct StoredSlot {
     slot: u64,
     length: u64,
-    entry: Option<SlotChunk>,
+    /// None if the slot is a hole, and replaces no chunk.
+    entry: Option<Slot>,
     keep_until: Option<LogTime>,
+    /// Whether it is the first slot, and its plaintext looks encrypted.
+    is_random: bool,
 }
 
 /// Extended attributes as callers name them.

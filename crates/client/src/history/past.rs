@@ -50,7 +50,7 @@ impl Session {
     /// The same session, to which the present stands still: what is moved or removed while it goes through a tree is
     /// found where it was. Where the cluster keeps no history yet, or the path is there for the user only because everybody may
     /// read it, which shows the present only, it is the session itself.
-    pub(crate) async fn snapshot(&self, path: &RemotePath) -> Result<Self, ClientError> {
+    pub async fn snapshot(&self, path: &RemotePath) -> Result<Self, ClientError> {
         if self.metadata.at() > 0 || self.metadata.is_public(path).await? {
             return Ok(self.clone());
         }

@@ -73,10 +73,12 @@ impl Session {
             }
             None => None,
         };
-        let (items, next) = self
+        let (mut items, next) = self
             .metadata
             .trashed((&path, directory), replaced, (page_size.clamp(1, PAGE), after))
             .await?;
+        // Deletions within one tick of log time have the same time.
+        items.sort_by_key(|item| std::cmp::Reverse((item.deleted, item.revision)));
         let next = next.map(|(since_ms, inode)| {
             hex::encode(encode(&(TRASH_TOKEN, Token { since_ms, inode: *inode.as_bytes() })))
         });

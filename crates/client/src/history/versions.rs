@@ -320,7 +320,8 @@ impl Session {
         let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
         let own = number - period.found.versions_before;
         // Later versions belong to where the file went, and have its keys.
-        if self.last_version(&period).await?.is_some_and(|last| own > last) {
+        let has_left = period.to.is_some() && period.found.file_keys().is_some();
+        if has_left && self.last_version(&period).await?.is_none_or(|last| own > last) {
             return Err(missing());
         }
         Ok((period, own))

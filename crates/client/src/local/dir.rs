@@ -169,6 +169,7 @@ impl LocalDir {
             class: None,
             target,
             etag: None,
+            has_access_list: false,
         }))
     }
 

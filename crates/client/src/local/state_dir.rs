@@ -1,7 +1,9 @@
 //! Where the engine remembers what is not secret: which cluster a server is, how new an answer must be,
 //! and which uploads were interrupted. Losing it loses protection against rollback, nothing else.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 use std::{env, fs, io};
 
 use coffer_model::id::ClusterId;
@@ -57,6 +59,24 @@ impl StateDir {
 pub(crate) fn make_parent(path: &Path) -> Result<(), ClientError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     create_private_dir(parent).map_err(|error| ClientError::local("make", parent, error))
+}
+
+/// Opens the file that processes lock before they rewrite a state file.
+pub(crate) fn open_lock(path: &Path) -> Result<fs::File, ClientError> {
+    make_parent(path)?;
+    let lock = fs::File::options().create(true).truncate(false).write(true).open(path);
+    lock.map_err(|error| ClientError::local("open", path, error))
+}
+
+/// Tells whether a state file was replaced since the last look.
+#[derive(Default)]
+pub(crate) struct Stamp(Option<(u64, u64, Option<SystemTime>)>);
+
+impl Stamp {
+    pub(crate) fn has_changed(&mut self, path: &Path) -> bool {
+        let now = fs::metadata(path).ok().map(|it| (it.ino(), it.len(), it.modified().ok()));
+        std::mem::replace(&mut self.0, now) != now
+    }
 }
 
 /// The content of a file that need not exist.

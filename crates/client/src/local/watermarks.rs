@@ -14,7 +14,6 @@
 //! ```
 
 use std::collections::HashMap;
-use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -26,7 +25,7 @@ use coffer_model::id::InodeId;
 use coffer_model::position::Position;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::{make_parent, read_if_there};
+use crate::local::state_dir::{Stamp, open_lock, read_if_there};
 use crate::types::error::ClientError;
 
 /// How many files are remembered; those seen longest ago are forgotten first.
@@ -40,6 +39,7 @@ const FORMAT: u8 = 1;
 pub(crate) struct Seen {
     path: Option<PathBuf>,
     marks: Mutex<Marks>,
+    loaded: Mutex<Stamp>,
 }
 
 #[derive(Clone, Copy)]
@@ -145,7 +145,7 @@ impl Seen {
             None => None,
         };
         let position = path.as_deref().map(read_position).transpose()?.flatten();
-        Ok(Self { path, marks: Mutex::new(Marks::of(position, stored)) })
+        Ok(Self { path, marks: Mutex::new(Marks::of(position, stored)), loaded: Mutex::default() })
     }
 
     /// The highest revision so far.
@@ -242,6 +242,31 @@ impl Seen {
         open_lock(&path.with_extension("lock")).map(drop)
     }
 
+    /// Adopts what other processes have written meanwhile. Blocks.
+    pub(crate) fn reload(&self) -> Result<(), ClientError> {
+        let Some(path) = &self.path else { return Ok(()) };
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        if loaded.has_changed(path) {
+            self.merge_from(path).inspect_err(|_| *loaded = Stamp::default())?;
+        }
+        Ok(())
+    }
+
+    fn merge_from(&self, path: &Path) -> Result<(), ClientError> {
+        let others = read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
+        let position = read_position(path)?;
+        let mut marks = self.lock();
+        let changed = marks.changed;
+        if let Some(position) = position {
+            marks.believe(position);
+        }
+        if let Some(others) = others {
+            marks.merge(others);
+        }
+        marks.changed = changed;
+        Ok(())
+    }
+
     /// Writes the marks, merged with what other processes have written meanwhile. Blocks.
     pub(crate) fn save(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
@@ -251,16 +276,9 @@ impl Seen {
         let lock_path = path.with_extension("lock");
         let lock = open_lock(&lock_path)?;
         lock.lock().map_err(|error| ClientError::local("lock", &lock_path, error))?;
-        let others = read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?;
-        let position = read_position(path)?;
+        self.merge_from(path)?;
         let (stored, position) = {
             let mut marks = self.lock();
-            if let Some(position) = position {
-                marks.believe(position);
-            }
-            if let Some(others) = others {
-                marks.merge(others);
-            }
             marks.changed = false;
             marks.saved = Instant::now();
             (marks.stored(), marks.position.clone())
@@ -312,12 +330,6 @@ fn damaged(path: &Path, why: impl Into<Box<dyn std::error::Error + Send + Sync>>
         path,
         error,
     )
-}
-
-fn open_lock(path: &Path) -> Result<File, ClientError> {
-    make_parent(path)?;
-    let lock = File::options().create(true).truncate(false).write(true).open(path);
-    lock.map_err(|error| ClientError::local("open", path, error))
 }
 
 /// The key of a vault's mark. A file that is a vault has a mark for its versions too.

@@ -9,7 +9,9 @@ use rustix::fs::{XattrFlags, fgetxattr, flistxattr, flistxattr_query, fsetxattr}
 use rustix::io::Errno;
 
 /// What the names of a user's own begin with.
-const OF_USERS: &[u8] = b"user.";
+pub(crate) const OF_USERS: &[u8] = b"user.";
+/// The reserved attribute in which a mount stores a user and group ID.
+pub(crate) const OWNER: &[u8] = b"coffer.owner";
 /// The longest list of names, and the longest value, that Linux gives.
 const BYTES_MAX: usize = 64 << 10;
 

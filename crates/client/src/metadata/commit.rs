@@ -118,7 +118,10 @@ impl PlannedOp {
             | Op::EndSessions
             | Op::RenewUser { .. }
             | Op::Revoke { .. }
-            | Op::CountDownload { .. } => None,
+            | Op::CountDownload { .. }
+            | Op::SetRetention { .. }
+            | Op::RequestPurge { .. }
+            | Op::CancelPurge { .. } => None,
         };
         head.map(|head| (head.change.key, head.change.leaf.version))
     }
@@ -202,12 +205,13 @@ async fn submit_all(
     connection: &Connection,
     items: Vec<Vec<PlannedOp>>,
 ) -> Result<Vec<Result<Vec<OpOutcome>, ClientError>>, ClientError> {
+    let login = connection.login();
     let by = Signing {
         transport: connection.transport.as_ref(),
-        session: Some(&connection.credentials),
+        session: Some(&login.credentials),
         cluster: connection.cluster,
         principal: connection.principal,
-        author: Author::Session(connection.credentials.certificate()),
+        author: Author::Session(login.credentials.certificate()),
         clock: &connection.clock,
     };
     let mut answers = Vec::with_capacity(items.len());
@@ -219,7 +223,8 @@ async fn submit_all(
             ops.extend(item);
         }
         let heads: Vec<_> = ops.iter().map(PlannedOp::head).collect();
-        match submit_by_present_lists(&by, connection, &ops, &counts).await {
+        match submit_by_present_lists(&by, login.credentials.key(), connection, &ops, &counts).await
+        {
             Ok(Submitted { outcomes, revision, position }) => {
                 if revision > 0 {
                     connection.admit_revision(revision, 0, &position).await?;
@@ -254,11 +259,11 @@ async fn submit_all(
 /// again; servers refuse those whose keys are not good there any more. What was applied is told whatever becomes of that.
 async fn submit_by_present_lists(
     by: &Signing<'_>,
+    key: &impl Signer,
     connection: &Connection,
     ops: &[PlannedOp],
     counts: &[usize],
 ) -> Result<Submitted, ClientError> {
-    let key = connection.credentials.key();
     let mut submitted = submit(by, key, ops).await?;
     for _ in 0..LIST_ATTEMPTS {
         let (mut numbers, mut again, mut present) = (Vec::new(), Vec::new(), BTreeMap::new());

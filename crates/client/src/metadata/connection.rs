@@ -9,6 +9,7 @@ use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::decode;
 use coffer_model::id::{ClusterId, PrincipalId};
 use coffer_model::position::Position;
+use coffer_model::session::SignedCertificate;
 
 use crate::local::watermarks::Seen;
 use crate::metadata::known_keys::People;
@@ -23,7 +24,7 @@ pub(crate) struct Connection {
     pub(crate) cluster: ClusterId,
     pub(crate) descriptor: LiveDescriptor,
     pub(crate) principal: PrincipalId,
-    pub(crate) credentials: Credentials,
+    pub(crate) login: RwLock<Arc<Login>>,
     /// Opens what is sealed to the user.
     pub(crate) hpke: HpkeSecret,
     /// Open what was sealed to the user before the keys were renewed.
@@ -38,7 +39,17 @@ pub(crate) struct Connection {
     pub(crate) groups: Mutex<BTreeMap<PrincipalId, Arc<Vault>>>,
 }
 
+/// What authenticates calls. A later login of the same user can replace it.
+pub(crate) struct Login {
+    pub(crate) credentials: Credentials,
+    pub(crate) certificate: SignedCertificate,
+}
+
 impl Connection {
+    pub(crate) fn login(&self) -> Arc<Login> {
+        Arc::clone(&self.login.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Checks the revision of an answer to a question that asked for at least `at_least`, and remembers it as far as a
     /// member has signed it. Members of former releases sign none.
     pub(crate) async fn admit_revision(

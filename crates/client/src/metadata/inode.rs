@@ -524,6 +524,7 @@ impl Metadata {
             class: None,
             target: None,
             etag: Some(found.etag()),
+            has_access_list: found.entry.is_vault_root(),
         };
         if let Some(attrs) = &found.attrs {
             let attrs = open_attributes(cluster, inode, found.secret.keys()?, attrs)?;

@@ -6,8 +6,8 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coffer_crypto::keyring::Pin;
 
@@ -17,7 +17,7 @@ use coffer_model::name::UserName;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
-use crate::local::state_dir::{make_parent, read_if_there};
+use crate::local::state_dir::{Stamp, open_lock, read_if_there};
 use crate::metadata::Metadata;
 use crate::metadata::verify::Principal;
 use crate::types::error::ClientError;
@@ -26,10 +26,12 @@ const FORMAT: u8 = 1;
 
 type Known = BTreeMap<UserName, (Option<PrincipalId>, PublicKey)>;
 
-/// The identities of other people, by name.
+/// The identities of other people, by name. All processes of a user on one machine share them.
 pub(crate) struct People {
     path: Option<PathBuf>,
+    own_name: UserName,
     known: Mutex<Known>,
+    loaded: Mutex<Stamp>,
 }
 
 impl People {
@@ -42,23 +44,29 @@ impl People {
     ) -> Result<Self, ClientError> {
         let mut known: Known =
             pins.iter().map(|pin| (pin.name.clone(), (None, pin.identity))).collect();
-        if let Some(path) = &path
-            && let Some(bytes) = read_if_there(path)?
-        {
-            let (format, people): (u8, Vec<(UserName, PrincipalId, PublicKey)>) =
-                decode("list of people", &bytes).map_err(|error| {
-                    ClientError::local("read", path, std::io::Error::other(error.to_string()))
-                })?;
-            if format != FORMAT {
-                let what = format!("{} was written by a newer version of Coffer", path.display());
-                return Err(ClientError::Newer { what });
-            }
-            for (name, principal, identity) in people {
-                known.insert(name, (Some(principal), identity));
-            }
-        }
         known.insert(own_name.clone(), (Some(own_principal), own_identity));
-        Ok(Self { path, known: Mutex::new(known) })
+        let people = Self {
+            path,
+            own_name: own_name.clone(),
+            known: Mutex::new(known),
+            loaded: Mutex::default(),
+        };
+        people.current().map(drop)?;
+        Ok(people)
+    }
+
+    /// The pins, including those that other processes have added or changed.
+    fn current(&self) -> Result<MutexGuard<'_, Known>, ClientError> {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(path) = self.path.as_ref().filter(|path| loaded.has_changed(path)) {
+            let stored = read(path).inspect_err(|_| *loaded = Stamp::default())?;
+            let others = stored.into_iter().filter(|(name, ..)| *name != self.own_name);
+            known.extend(
+                others.map(|(name, principal, identity)| (name, (Some(principal), identity))),
+            );
+        }
+        Ok(known)
     }
 
     pub(crate) fn identity(&self, name: &UserName) -> Option<PublicKey> {
@@ -76,50 +84,80 @@ impl People {
         known.iter().map(pin).collect()
     }
 
-    /// Forgets whom a name stood for.
-    pub(crate) fn forget(&self, name: &UserName) {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner).remove(name);
-    }
-
     /// Whether a record agrees with the pins of its name and of its id.
     pub(crate) fn allows(
         &self,
         name: &UserName,
         id: PrincipalId,
         has_identity: impl Fn(&PublicKey) -> bool,
-    ) -> bool {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        known.iter().all(|(pinned, (principal, identity))| {
+    ) -> Result<bool, ClientError> {
+        Ok(self.current()?.iter().all(|(pinned, (principal, identity))| {
             if pinned == name {
                 has_identity(identity) && principal.is_none_or(|it| it == id)
             } else {
                 *principal != Some(id)
             }
-        })
+        }))
     }
 
     /// Checks somebody's identity against the one that was met, or remembers it.
     pub(crate) fn meet(&self, met: &Principal) -> Result<(), ClientError> {
-        let name = &met.name;
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((principal, identity)) = known.get(name) {
-            if !met.has_identity(identity) || principal.is_some_and(|it| it != met.id) {
-                return Err(ClientError::KeyChanged { name: name.to_string() });
-            }
-            if principal.is_some() && *identity == met.identity {
-                return Ok(());
-            }
+        if self.current()?.get(&met.name) == Some(&(Some(met.id), met.identity)) {
+            return Ok(());
         }
-        known.insert(name.clone(), (Some(met.id), met.identity));
+        self.pin(&met.name, (met.id, met.identity), |principal, identity| {
+            met.has_identity(identity) && principal.is_none_or(|it| it == met.id)
+        })
+    }
+
+    /// Replaces whatever is pinned for a name.
+    pub(crate) fn accept(
+        &self,
+        name: &UserName,
+        key: (PrincipalId, PublicKey),
+    ) -> Result<(), ClientError> {
+        self.pin(name, key, |_, _| true)
+    }
+
+    fn pin(
+        &self,
+        name: &UserName,
+        (id, key): (PrincipalId, PublicKey),
+        may_replace: impl Fn(Option<PrincipalId>, &PublicKey) -> bool,
+    ) -> Result<(), ClientError> {
+        let _lock = self.path.as_deref().map(lock).transpose()?;
+        let mut known = self.current()?;
+        if known.get(name).is_some_and(|(principal, identity)| !may_replace(*principal, identity)) {
+            return Err(ClientError::KeyChanged { name: name.to_string() });
+        }
+        known.insert(name.clone(), (Some(id), key));
         let Some(path) = &self.path else { return Ok(()) };
         let people: Vec<_> = known
             .iter()
             .filter_map(|(name, (principal, identity))| Some((name, (*principal)?, identity)))
             .collect();
-        make_parent(path)?;
         write_atomically(path, &encode(&(FORMAT, people)), PRIVATE_FILE)
             .map_err(|error| ClientError::local("write", path, error))
     }
+}
+
+fn lock(path: &Path) -> Result<std::fs::File, ClientError> {
+    let path = path.with_extension("lock");
+    let file = open_lock(&path)?;
+    file.lock().map_err(|error| ClientError::local("lock", &path, error))?;
+    Ok(file)
+}
+
+fn read(path: &Path) -> Result<Vec<(UserName, PrincipalId, PublicKey)>, ClientError> {
+    let Some(bytes) = read_if_there(path)? else { return Ok(Vec::new()) };
+    let (format, people): (u8, _) = decode("list of people", &bytes).map_err(|error| {
+        ClientError::local("read", path, std::io::Error::other(error.to_string()))
+    })?;
+    if format != FORMAT {
+        let what = format!("{} was written by a newer version of Coffer", path.display());
+        return Err(ClientError::Newer { what });
+    }
+    Ok(people)
 }
 
 impl Metadata {

@@ -23,6 +23,11 @@ impl Metadata {
         std::mem::take(&mut skipped.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Records that a listing of the past omits purged files. Only a tolerant view reports that.
+    pub(crate) fn note_purged(&self) {
+        self.skip(ClientError::Purged).ok();
+    }
+
     /// Records a failure if the session is tolerant, and returns it otherwise.
     pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {
         let Some(skipped) = &self.skipped else { return Err(error) };

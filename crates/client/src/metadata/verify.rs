@@ -20,6 +20,7 @@ mod principal;
 mod proofs;
 mod query;
 mod record;
+mod retention;
 mod shares;
 mod vault;
 
@@ -44,6 +45,7 @@ pub(crate) use self::path::Current;
 pub(crate) use self::principal::Principal;
 pub(crate) use self::query::{Questions, id_bytes};
 pub(crate) use self::record::KnownRecord;
+pub(crate) use self::retention::RetentionOp;
 pub(crate) use self::shares::{ShareList, SharedRoot};
 pub(crate) use self::vault::Vault;
 #[cfg(test)]

@@ -48,7 +48,7 @@ impl Session {
     }
 
     /// Moves what `from` names to the name `to`, in the place of a file or an empty directory that has
-    /// it, as 2.rename_if() does. Not into another home.
+    /// it, as rename(2) does. Not into another home.
     pub async fn rename(
         &self,
         from: &RemotePath,
@@ -187,8 +187,14 @@ impl Session {
             }
             let name = Some((moved.key, moved.entry.clone(), moved.hash));
             let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
+            self.begin_change();
             match self.link(&source, Target { path: to, located: &target }, ops).await? {
-                Ok(effects) => return self.save_marks_if_due().await.map(|()| effects),
+                Ok(effects) => {
+                    let is_replaced = current.is_some_and(|found| found.kind() == Kind::File);
+                    self.bursts().unlinked(&from.exact(), source.parent.inode, false);
+                    self.bursts().unlinked(&to.exact(), target.parent.inode, is_replaced);
+                    return self.save_marks_if_due().await.map(|()| effects);
+                }
                 Err(
                     rejection @ (Rejection::NotEmpty
                     | Rejection::IsADirectory
@@ -252,7 +258,7 @@ impl Session {
     }
 
     /// Makes a directory under a name; one that is there already is an error, unless it is welcome.
-    async fn make_directory(
+    pub(crate) async fn make_directory(
         &self,
         mut located: Located,
         path: &RemotePath,
@@ -342,8 +348,12 @@ impl Session {
             let entry = Change { key: found.key, expected: Some(found.hash), leaf };
             let op = PlannedOp::within(&parent.vault, Op::Remove { entry, only_empty }, Vec::new());
             let required = if_etag.and_then(|_| required(&found));
+            self.begin_change();
             match self.apply_guarded(required.into_iter().chain([op]).collect()).await? {
-                Ok(_) => return self.save_marks_if_due().await,
+                Ok(_) => {
+                    self.bursts().unlinked(&path.exact(), parent.inode, found.kind() == Kind::File);
+                    return self.save_marks_if_due().await;
+                }
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
@@ -518,5 +528,6 @@ fn top() -> Stat {
         class: None,
         target: None,
         etag: None,
+        has_access_list: false,
     }
 }

@@ -146,7 +146,11 @@ impl Session {
         }
         let effects = self.effects(source, target, &shares).await?;
         ops.push(self.link_op(source, target.located, expected)?);
-        if let Err(rejection) = self.apply_guarded(ops).await? {
+        let applied = self.apply_guarded(ops).await;
+        if crosses {
+            self.note_move();
+        }
+        if let Err(rejection) = applied? {
             return Ok(Err(rejection));
         }
         for share in reparented {

@@ -27,7 +27,8 @@ impl Session {
     /// The usage and quota of the user's own home, or of a group that the user is a member of.
     pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
         let connection = self.connection();
-        let answer = find(&*connection.transport, Some(&connection.credentials), name).await?;
+        let answer =
+            find(&*connection.transport, Some(&connection.login().credentials), name).await?;
         let (home, is_own) = (home_in(&answer)?, name == self.name());
         // Every home contains its root, so zero means that the figures were withheld. For the user's own home, only a
         // gateway that does not forward the session causes that.
@@ -75,6 +76,14 @@ pub(crate) async fn principal_of(
     let answer = find(transport, None, name).await?;
     // A server of an earlier release does not say it.
     PrincipalId::try_from(answer.principal.as_ref()).map_err(|_| ClientError::OtherRelease)
+}
+
+/// Whether a user's keys are in local custody, by the word of a server.
+pub(crate) async fn has_local_custody(
+    transport: &dyn Transport,
+    name: &UserName,
+) -> Result<bool, ClientError> {
+    Ok(find(transport, None, name).await?.local_custody)
 }
 
 async fn find(

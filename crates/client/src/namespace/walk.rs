@@ -18,6 +18,8 @@ pub struct Visit {
     pub last: bool,
     /// What it is.
     pub stat: Stat,
+    /// Whether it is a directory that the user may not open.
+    pub is_denied: bool,
 }
 
 /// A walk through a tree: each directory before what is in it, names ascending. The directories of one
@@ -43,7 +45,7 @@ impl Session {
     ) -> Result<(Visit, TreeWalk), ClientError> {
         let stat = self.stat(path).await?;
         let mut walk = TreeWalk { session: self.clone(), open: Vec::new(), deepest };
-        let first = Visit { path: path.clone(), depth: 0, last: true, stat };
+        let first = Visit { path: path.clone(), depth: 0, last: true, stat, is_denied: false };
         walk.enter(&first).await?;
         Ok((first, walk))
     }
@@ -62,10 +64,13 @@ impl TreeWalk {
             let last = level.rest.is_empty();
             let path = level.path.join(entry.name.clone());
             let path = path.map_err(|why| ClientError::invalid_name(entry.name.as_str(), why))?;
-            let visit = Visit { path, depth, last, stat: entry.stat };
+            let visit = Visit { path, depth, last, stat: entry.stat, is_denied: false };
             match self.enter(&visit).await {
+                Ok(()) => return Ok(Some(visit)),
                 // What is not shared with the user is a name and nothing more.
-                Ok(()) | Err(ClientError::Denied { .. }) => return Ok(Some(visit)),
+                Err(ClientError::Denied { .. }) => {
+                    return Ok(Some(Visit { is_denied: true, ..visit }));
+                }
                 Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {}
                 Err(error) => return Err(error),
             }

@@ -56,6 +56,8 @@ pub struct Message {
     pub time_ns: i64,
     /// What it is.
     pub content: Incoming,
+    /// Whether it had been marked as read before.
+    pub is_read: bool,
 }
 
 /// What was sent.
@@ -176,18 +178,66 @@ impl Session {
         }
     }
 
+    /// The newest messages that the user has sent. [`Message::group`] is the recipient, whether a user or a group.
+    pub async fn sent_messages(&self) -> Result<Inbox, ClientError> {
+        self.metadata.forget_shares();
+        let mut sent = Inbox::default();
+        for root in self.metadata.shares_of(self.principal()).await? {
+            let [_, _, to] = root.path.names() else { continue };
+            if root.has_messages()
+                && root.owner == *self.name()
+                && let Ok(to) = to.as_str().parse()
+            {
+                let found = messages_in(self, &root, Some(to), &Wanted::All, |_| true).await;
+                sent.messages.extend(or_omit(self, &root.path, found)?);
+                cut(&mut sent, true);
+            }
+        }
+        sent.messages.iter_mut().for_each(|message| message.is_read = true);
+        Ok(sent)
+    }
+
+    /// Marks the messages of one sender, to the user or to `group`, as read up to `number`.
+    pub async fn mark_read(
+        &self,
+        from: &UserName,
+        group: Option<&UserName>,
+        number: u64,
+    ) -> Result<(), ClientError> {
+        // A mark beyond the last message would hide later ones.
+        let inbox = self.inbox(&Wanted::AllFrom(from.clone())).await?;
+        let is_meant = |it: &&Message| it.group.as_ref() == group && it.number <= number;
+        let last = inbox.messages.iter().rfind(is_meant);
+        let last = last.ok_or_else(|| ClientError::not_found(format!("message {number}")))?;
+        if last.is_read {
+            return Ok(());
+        }
+        self.change_marks(|marks| {
+            let read = marks.read.entry(key_of(from, group)).or_default();
+            *read = last.number.max(*read);
+        })
+        .await
+    }
+
     /// Notes that a file was received that somebody sent.
     pub async fn note_received(&self, message: &Message) -> Result<(), ClientError> {
-        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
         let key = key_of(&message.from, message.group.as_ref());
-        let mut attempts = self.attempts(marks_at.to_string());
-        loop {
-            let (mut marks, version) = read_marks(self, &marks_at).await?;
+        self.change_marks(|marks| {
             let received = marks.received.entry(key.clone()).or_default();
             received.insert(message.number);
             while received.len() > KEPT {
                 received.pop_first();
             }
+        })
+        .await
+    }
+
+    async fn change_marks(&self, change: impl Fn(&mut Marks)) -> Result<(), ClientError> {
+        let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
+        let mut attempts = self.attempts(marks_at.to_string());
+        loop {
+            let (mut marks, version) = read_marks(self, &marks_at).await?;
+            change(&mut marks);
             match write_marks(self, &marks_at, &marks, version).await {
                 Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
                     attempts.next_attempt().await?;
@@ -270,7 +320,8 @@ async fn gather(
             Wanted::All | Wanted::AllFrom(_) => true,
         };
         let found = messages_in(session, root, group, wanted, is_wanted).await;
-        let found = or_omit(session, &root.path, found)?;
+        let mut found = or_omit(session, &root.path, found)?;
+        found.iter_mut().for_each(|message| message.is_read = message.number <= seen);
         if found.is_empty() {
             continue;
         }
@@ -395,5 +446,12 @@ fn opened(
             _ => file(content.length),
         }
     };
-    Ok(Message { from: root.owner.clone(), group: group.clone(), number, time_ns, content })
+    Ok(Message {
+        from: root.owner.clone(),
+        group: group.clone(),
+        number,
+        time_ns,
+        content,
+        is_read: false,
+    })
 }

@@ -33,7 +33,7 @@ impl Session {
         request: pb::ListPeersRequest,
     ) -> Result<pb::ListPeersResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.list_peers(&self.connection().credentials, request).await;
+        let answer = transport.list_peers(&self.connection().login().credentials, request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -41,7 +41,7 @@ impl Session {
     pub async fn watch_peers(&self, messages_only: bool) -> Result<PeerEvents, ClientError> {
         let (transport, request) =
             (self.peers_transport()?, pb::WatchPeersRequest { messages_only });
-        let events = transport.watch_peers(&self.connection().credentials, request).await;
+        let events = transport.watch_peers(&self.connection().login().credentials, request).await;
         events.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -51,7 +51,7 @@ impl Session {
         request: pb::HeartbeatRequest,
     ) -> Result<pb::HeartbeatResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.heartbeat(&self.connection().credentials, request).await;
+        let answer = transport.heartbeat(&self.connection().login().credentials, request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -69,7 +69,8 @@ impl Session {
         request: pb::CheckSessionsRequest,
     ) -> Result<pb::CheckSessionsResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.check_sessions(&self.connection().credentials, request).await;
+        let answer =
+            transport.check_sessions(&self.connection().login().credentials, request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -79,7 +80,7 @@ impl Session {
         request: pb::FindSourcesRequest,
     ) -> Result<pb::FindSourcesResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.find_sources(&self.connection().credentials, request).await;
+        let answer = transport.find_sources(&self.connection().login().credentials, request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -92,7 +93,8 @@ impl Session {
     pub(crate) async fn notify(&self, user: &UserName) {
         let Ok(transport) = self.peers_transport() else { return };
         let request = pb::NotifyRequest { user: user.to_string() };
-        if let Err(error) = transport.notify(&self.connection().credentials, request).await {
+        if let Err(error) = transport.notify(&self.connection().login().credentials, request).await
+        {
             tracing::debug!(error = error.message(), "nobody is told of the message");
         }
     }

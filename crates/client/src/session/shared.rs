@@ -1,13 +1,15 @@
 //! What the operations of a session share: the connection, the keys of the home, and the queues that gather their calls.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::thread::available_parallelism;
+use std::time::Instant;
 
 use coffer_crypto::hpke::{VaultKeyContext, open_vault_key};
 use coffer_crypto::session::{BearerToken, KeptSession};
+use coffer_crypto::sign::SessionKey;
 use coffer_model::hash::payload_hash;
-use coffer_model::id::{InodeId, NameTag};
-use coffer_model::object::SealedSessionLeaf;
+use coffer_model::id::{ClusterId, InodeId, NameTag};
+use coffer_model::object::{LeafHash, SealedSessionLeaf};
 use coffer_model::op::{Change, Op};
 use coffer_model::session::SignedCertificate;
 use coffer_service::cache::BoundedCache;
@@ -21,11 +23,13 @@ use crate::local::state_dir::StateDir;
 use crate::local::watermarks::Seen;
 use crate::metadata::Metadata;
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::connection::{Connection, LiveDescriptor};
+use crate::metadata::connection::{Connection, LiveDescriptor, Login};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::known_keys::People;
 use crate::metadata::verify::{Checkpoints, Vault, Verifier};
+use crate::session::bursts::Bursts;
 use crate::session::listings::Remembered;
+use crate::session::reports::Reported;
 use crate::session::state::SessionState;
 use crate::transport::{Credentials, Transport};
 use crate::types::clock::LogClock;
@@ -39,7 +43,8 @@ const DIRECTORIES_REMEMBERED: usize = 16 * 1024;
 
 /// What all clones of a session are.
 pub(super) struct Shared {
-    pub(super) certificate: SignedCertificate,
+    /// The access list of the home, which changes when the user's keys are replaced.
+    home_list: LeafHash,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
     chunks: Chunks,
     listings: Remembered,
@@ -48,6 +53,10 @@ pub(super) struct Shared {
     journal: Journal,
     rotating: tokio::sync::Mutex<()>,
     sources: Arc<Sources>,
+    bursts: Bursts,
+    /// When this session last moved something to another vault.
+    moved: Mutex<Option<Instant>>,
+    pub(super) reported: Reported,
 }
 
 impl Session {
@@ -93,7 +102,7 @@ impl Session {
             cluster,
             descriptor: LiveDescriptor::new(pinned.descriptor()?),
             principal,
-            credentials: Credentials::new(cluster, certificate.certificate.hash(), secrets.key),
+            login: RwLock::new(login(cluster, certificate, secrets.key)),
             clock: LogClock::default(),
             hpke: secrets.hpke,
             former_hpke,
@@ -110,7 +119,10 @@ impl Session {
             chunks: Chunks::start(&connection),
             listings: Remembered::default(),
             conflicts: ConflictQueues::default(),
-            certificate,
+            bursts: Bursts::default(),
+            moved: Mutex::default(),
+            reported: Reported::default(),
+            home_list: vault_hash,
             directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
             cores: Arc::new(Semaphore::new(cores)),
             rotating: tokio::sync::Mutex::default(),
@@ -118,6 +130,20 @@ impl Session {
         };
         let home = Directory::of_home(home, (generation, secret), former_homes, &vault);
         Ok(Self { shared: Arc::new(shared), metadata: Metadata::start(connection, name, home) })
+    }
+
+    /// Continues under another login of the same user, without interrupting operations in flight. Returns false, and changes
+    /// nothing, if the login is of another user or cluster, or if the user's keys have been replaced.
+    pub fn continue_as(&self, state: SessionState) -> bool {
+        let connection = self.connection();
+        let is_same = (state.pinned.cluster, state.principal, state.vault_hash)
+            == (connection.cluster, connection.principal, self.shared.home_list);
+        if is_same {
+            connection.verifier.trust_session(&state.certificate.certificate);
+            *connection.login.write().unwrap_or_else(PoisonError::into_inner) =
+                login(connection.cluster, state.certificate, state.secrets.key);
+        }
+        is_same
     }
 
     /// Leaves the session with the cluster, sealed under a token, so that who shows the token at any
@@ -150,6 +176,26 @@ impl Session {
     /// Held while a directory's key is rotated, so that concurrent writes do it once.
     pub(crate) fn rotating(&self) -> &tokio::sync::Mutex<()> {
         &self.shared.rotating
+    }
+
+    /// Notes a move to another vault, which retires the keys of everything that was moved.
+    pub(crate) fn note_move(&self) {
+        *self.shared.moved.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+    }
+
+    pub(crate) fn has_moved_since(&self, then: Instant) -> bool {
+        *self.shared.moved.lock().unwrap_or_else(PoisonError::into_inner) >= Some(then)
+    }
+
+    pub(crate) fn bursts(&self) -> &Bursts {
+        &self.shared.bursts
+    }
+
+    /// Notes that a file or name is about to change, and returns the revision before that.
+    pub(crate) fn begin_change(&self) -> u64 {
+        let revision = self.connection().seen.revision();
+        self.bursts().begin_change(revision);
+        revision
     }
 
     pub(crate) fn remembered_listings(&self) -> &Remembered {
@@ -204,8 +250,9 @@ impl Session {
     pub(crate) fn remembered(&self, directory: InodeId, tag: NameTag) -> Option<Arc<Directory>> {
         self.shared.directories.get(&(directory, tag))
     }
+}
 
-    pub(crate) fn signed_certificate(&self) -> &SignedCertificate {
-        &self.shared.certificate
-    }
+fn login(cluster: ClusterId, certificate: SignedCertificate, key: SessionKey) -> Arc<Login> {
+    let credentials = Credentials::new(cluster, certificate.certificate.hash(), key);
+    Arc::new(Login { credentials, certificate })
 }

@@ -139,8 +139,10 @@ type Shown = (Arc<Proven>, pb::ProvenLeaf);
 /// All objects of a home with two files, with their proofs.
 async fn shown(session: &Session) -> Vec<(Object, Shown)> {
     let home = session.metadata.own_home().inode;
-    let mut objects =
-        vec![Object::Vault(home), Object::Session(session.connection().credentials.certificate())];
+    let mut objects = vec![
+        Object::Vault(home),
+        Object::Session(session.connection().login().credentials.certificate()),
+    ];
     for name in ["one", "two"] {
         let at = path(&format!("/{}/{name}", session.name()));
         put(session, &at.to_string(), b"the same", &PutOptions::standard()).await.unwrap();

@@ -22,12 +22,15 @@ use crate::metadata::verify::id_bytes;
 enum For {
     /// People who may read there.
     Readers,
+    /// The owner of the home.
+    Owner,
     /// Anybody, for it tells nothing of a file.
     All,
 }
 
 /// What there is to ask about: a directory, a file in it, and the file's name.
 struct Known {
+    home: InodeId,
     directory: InodeId,
     file: InodeId,
     name: EntryKey,
@@ -57,6 +60,22 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
     vec![
         ("walk", For::Readers, vec![walk]),
         ("object", For::Readers, objects.iter().map(object).collect()),
+        (
+            "retention",
+            For::Owner,
+            vec![Query::Retention(pb::RetentionQuery {
+                home: id_bytes(known.home),
+                after: Bytes::new(),
+            })],
+        ),
+        (
+            "history_size",
+            For::Owner,
+            vec![Query::HistorySize(pb::HistorySizeQuery {
+                directory: directory.clone(),
+                ..Default::default()
+            })],
+        ),
         ("content", For::Readers, vec![Query::Content(content)]),
         ("moment", For::All, vec![Query::Moment(pb::MomentQuery { time_ms: u64::MAX })]),
         ("holdings", For::Readers, vec![Query::Holdings(holdings)]),
@@ -115,7 +134,14 @@ impl Known {
         let found = found.unwrap().found.unwrap();
         let record = Bytes::copy_from_slice(at.vault.hash().as_hash().as_bytes());
         let owner = Bytes::copy_from_slice(session.principal().as_bytes());
-        Self { directory: at.inode, file: found.inode(), name: found.key, record, owner }
+        Self {
+            home: at.vault.home(),
+            directory: at.inode,
+            file: found.inode(),
+            name: found.key,
+            record,
+            owner,
+        }
     }
 }
 
@@ -159,7 +185,7 @@ async fn only_readers_are_told_of_a_file() {
                 for query in queries {
                     let answer = caller.connection().ask(vec![query]).await;
                     let what = format!("{kind} of {place} by the {who}");
-                    if told == For::All || may_read {
+                    if told == For::All || who == "owner" || told == For::Readers && may_read {
                         let answer = answer.unwrap_or_else(|error| panic!("{what}: {error}"));
                         assert!(kind == "trash" || !is_empty(&answer.answers[0]), "{what}");
                     } else {
@@ -168,7 +194,8 @@ async fn only_readers_are_told_of_a_file() {
                 }
             }
             let connection = caller.connection();
-            let (transport, session) = (&connection.transport, &connection.credentials);
+            let login = connection.login();
+            let (transport, session) = (&connection.transport, &login.credentials);
             let directory = id_bytes(known.directory);
             let list = pb::ListRequest { directory: directory.clone(), ..Default::default() };
             let versions =

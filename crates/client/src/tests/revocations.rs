@@ -46,6 +46,11 @@ async fn a_stream_survives_a_revocation_in_flight() {
         let pieces = stream::iter([Ok(content.slice(..MIB))]).chain(rest).boxed();
         bob.put_pieces(pieces, &path("/team/dump"), &PutOptions::standard()).await.unwrap();
         assert!(read(&ada, "/team/dump").await.unwrap() == content);
+        let found = ada.locate(&path("/team/dump"), attrs_and_head()).await.unwrap().found.unwrap();
+        assert!(
+            found.file_keys().unwrap().generation() > 1,
+            "the key was sent under an exposed one"
+        );
     }
 }
 

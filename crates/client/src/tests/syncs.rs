@@ -48,7 +48,7 @@ pub(super) const APPLY: SyncOptions = {
     options.apply = true;
     options
 };
-const MIRROR: SyncOptions = {
+pub(super) const MIRROR: SyncOptions = {
     let mut options = APPLY;
     options.delete = true;
     options

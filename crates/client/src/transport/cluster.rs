@@ -246,6 +246,30 @@ impl Transport for ClusterTransport {
         self.gateway.list_events(session, request)
     }
 
+    fn list_findings<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        request: pb::ListFindingsRequest,
+    ) -> Answer<'a, pb::ListFindingsResponse> {
+        self.gateway.list_findings(session, request)
+    }
+
+    fn watch_file<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::WatchFileRequest,
+    ) -> Answer<'a, pb::WatchFileResponse> {
+        self.gateway.watch_file(session, request)
+    }
+
+    fn report_finding<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::ReportFindingRequest,
+    ) -> Answer<'a, pb::ReportFindingResponse> {
+        self.gateway.report_finding(session, request)
+    }
+
     fn put_chunks<'a>(
         &'a self,
         session: &'a Credentials,

@@ -132,6 +132,39 @@ impl GatewayTransport {
         self.call(None, CALL_TIMEOUT, request, send).await
     }
 
+    pub(crate) async fn expect_finding(
+        &self,
+        request: pb::ExpectFindingRequest,
+    ) -> Result<pb::ExpectFindingResponse, Status> {
+        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
+            let mut client = audit(connections);
+            async move { client.expect_finding(request).await }
+        })
+        .await
+    }
+
+    pub(crate) async fn list_watched_files(
+        &self,
+        request: pb::ListWatchedFilesRequest,
+    ) -> Result<pb::ListWatchedFilesResponse, Status> {
+        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
+            let mut client = audit(connections);
+            async move { client.list_watched_files(request).await }
+        })
+        .await
+    }
+
+    pub(crate) async fn unwatch_file(
+        &self,
+        request: pb::UnwatchFileRequest,
+    ) -> Result<pb::UnwatchFileResponse, Status> {
+        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
+            let mut client = audit(connections);
+            async move { client.unwatch_file(request).await }
+        })
+        .await
+    }
+
     /// Sends `message` until it is answered, its failure is final, or time is up.
     pub(super) async fn call<M: Clone, R, F>(
         &self,
@@ -434,6 +467,56 @@ impl Transport for GatewayTransport {
             move |connections: &Connections, request| {
                 let mut client = audit(connections);
                 async move { client.list_events(request).await }
+            },
+        ))
+    }
+
+    fn list_findings<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        request: pb::ListFindingsRequest,
+    ) -> Answer<'a, pb::ListFindingsResponse> {
+        Box::pin(self.call(
+            session,
+            CALL_TIMEOUT,
+            request,
+            move |connections: &Connections, request| {
+                let mut client = audit(connections);
+                async move { client.list_findings(request).await }
+            },
+        ))
+    }
+
+    fn watch_file<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::WatchFileRequest,
+    ) -> Answer<'a, pb::WatchFileResponse> {
+        Box::pin(self.call(
+            Some(session),
+            CALL_TIMEOUT,
+            request,
+            move |connections: &Connections, request| {
+                let mut client = audit(connections);
+                async move { client.watch_file(request).await }
+            },
+        ))
+    }
+
+    fn report_finding<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::ReportFindingRequest,
+    ) -> Answer<'a, pb::ReportFindingResponse> {
+        // The current gateway may be the one that is accused.
+        self.servers.leave(self.servers.current().0);
+        Box::pin(self.call(
+            Some(session),
+            CALL_TIMEOUT,
+            request,
+            move |connections: &Connections, request| {
+                let mut client = audit(connections);
+                async move { client.report_finding(request).await }
             },
         ))
     }

@@ -113,10 +113,15 @@ impl Servers {
             self.servers[number].reconnect(&self.tls);
         }
         if is_of_time || is_retryable(failure) {
-            let next = (number + 1) % self.servers.len();
-            // Whoever else has left it already has chosen.
-            let _ = self.at.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
+            self.leave(number);
         }
+    }
+
+    /// Takes the next server after this one.
+    pub(super) fn leave(&self, number: usize) {
+        let next = (number + 1) % self.servers.len();
+        // If another call has already failed over, its choice stays.
+        let _ = self.at.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 }
 

@@ -136,6 +136,7 @@ impl Session {
 }
 
 fn preview(plan: &Plan, tally: &mut Tally) {
+    let is_incomplete = tally.is_incomplete;
     let linked: HashSet<InodeId> = plan.missing.iter().map(|item| item.then.inode()).collect();
     for item in &plan.missing {
         tally.count(Step::Add, &item.path, item.then.kind());
@@ -143,7 +144,7 @@ fn preview(plan: &Plan, tally: &mut Tally) {
     for item in plan.changed.iter().filter(|item| !linked.contains(&item.then.inode())) {
         tally.count(Step::Change("then"), &item.path, item.then.kind());
     }
-    for item in &plan.extra {
+    for item in plan.extra.iter().filter(|_| !is_incomplete) {
         tally.count(Step::Delete, &item.path, item.found.kind());
     }
 }

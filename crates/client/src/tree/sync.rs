@@ -359,7 +359,18 @@ mod tests {
 
     fn stat(kind: Kind, mode: u32, mtime_ns: i64, length: u64) -> Stat {
         let (inode, class, target, etag) = (None, None, None, None);
-        Stat { inode, kind, mode, mtime_ns, length, version: 0, class, target, etag }
+        Stat {
+            inode,
+            kind,
+            mode,
+            mtime_ns,
+            length,
+            version: 0,
+            class,
+            target,
+            etag,
+            has_access_list: false,
+        }
     }
 
     #[test]

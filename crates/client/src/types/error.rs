@@ -41,6 +41,9 @@ pub enum ClientError {
         /// What was looked for.
         what: String,
     },
+    /// An item existed at the time that is read, but its version or attributes of that time were purged.
+    #[error("the state of an item at that time was purged; `coffer versions` lists what is kept")]
+    Purged,
     /// There is no user or group with this name.
     #[error("the user {name} does not exist")]
     UnknownUser {
@@ -412,6 +415,7 @@ impl ClientError {
             Some("QUERIES") => return Self::OtherRelease,
             Some("PAGE_TOKEN_INVALID") => return Self::WrongPageToken,
             Some("DENIED") => return Self::Denied { what: "it is not shared with you".to_owned() },
+            Some("PURGED") => return Self::Purged,
             Some("NO_HISTORY") => {
                 let what = "no history is available for that time: it is not retained, or you did not have access then";
                 return Self::Invalid { what: what.to_owned() };

@@ -26,6 +26,8 @@ pub struct Stat {
     pub target: Option<Vec<u8>>,
     /// Names this content, or this directory as a name: it never comes again for another one. None of `/` and of homes.
     pub etag: Option<String>,
+    /// Whether it has an access list of its own.
+    pub has_access_list: bool,
 }
 
 /// One name of a directory.

@@ -8,6 +8,7 @@ mod window;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use coffer_service::grpc::caller::CapturedCaller;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -65,6 +66,8 @@ pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usiz
 struct Waiting<I, O> {
     weight: Weight,
     item: I,
+    /// On a gateway, the API user that the audit log should name.
+    caller: CapturedCaller,
     reply: oneshot::Sender<Result<O, ClientError>>,
 }
 
@@ -108,7 +111,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
     /// Hands in an item. Items handed in one after the other are taken in that order.
     pub(crate) async fn hand_in(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
         let (reply, answer) = oneshot::channel();
-        let waiting = Waiting { weight, item, reply };
+        let waiting = Waiting { weight, item, caller: CapturedCaller::current(), reply };
         self.queue.send(waiting).await.map_err(|_| ClientError::Stopped)?;
         Ok(Pending(answer))
     }
@@ -139,13 +142,13 @@ async fn run<I, O, C, F>(
             let limits = Limits { bytes_max: limits.bytes_max.min(room), ..limits };
             let weights: Vec<&Weight> = queue.iter().map(|waiting| &waiting.weight).collect();
             let next = plan(&limits, &weights, calls.len());
-            let batch = take(&mut queue, &next);
-            let Some(first) = batch.first() else { break };
-            let group = first.weight.group.clone();
+            let mut batch = take(&mut queue, &next);
+            let Some(first) = batch.first_mut() else { break };
+            let (group, caller) = (first.weight.group.clone(), std::mem::take(&mut first.caller));
             let begun = window.begin(batch.iter().map(|waiting| waiting.weight.bytes).sum());
             let (items, replies): (Vec<I>, Vec<_>) =
                 batch.into_iter().map(|waiting| (waiting.item, waiting.reply)).unzip();
-            let answers = call(group, items);
+            let answers = caller.scope(call(group, items));
             calls.spawn(async move {
                 let answers = answers.await;
                 let has_all = |all: &Vec<Result<O, _>>| all.iter().flatten().all(has_bytes);

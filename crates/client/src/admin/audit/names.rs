@@ -6,6 +6,7 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::{RemotePath, UserName};
 use futures_util::stream::{self, StreamExt, TryStreamExt};
 
+use super::AuditEvent;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -20,6 +21,35 @@ impl Session {
     ) -> Result<BTreeMap<PrincipalId, UserName>, ClientError> {
         let found = self.connection().principals(&Vec::from_iter(ids.iter().copied())).await?;
         Ok(found.into_iter().flatten().map(|found| (found.id, found.name)).collect())
+    }
+
+    /// What a path has led to, for a query of the audit log. Of more than the servers accept, the latest count.
+    pub async fn audited_inodes(&self, of: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
+        let mut inodes = match of.home() {
+            Some(_) if of.names().is_empty() => self.stat(of).await?.inode.into_iter().collect(),
+            _ => self.inodes_of(of).await?,
+        };
+        inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
+        // No filter would select every event.
+        if inodes.is_empty() { Err(ClientError::not_found(of)) } else { Ok(inodes) }
+    }
+
+    /// The paths of each event's directory and of its first `per_event` files.
+    pub async fn paths_in(
+        &self,
+        events: &[AuditEvent],
+        per_event: usize,
+    ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
+        let (home, me) = (self.home().to_string(), self.principal().to_string());
+        // Looking up the target of one's own denied request would be denied again.
+        let readable = events.iter().filter(|event| {
+            let is_own_denial =
+                event.text("principal") == Some(&me) && event.text("decision") == Some("denied");
+            event.text("home").is_some_and(|it| it == home || !is_own_denial)
+        });
+        let asked =
+            readable.flat_map(|event| event.inodes().take(per_event).chain(event.directory()));
+        self.paths_of(&asked.collect()).await
     }
 
     /// The current or last paths of those files and directories that the user can see.

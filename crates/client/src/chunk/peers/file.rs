@@ -169,7 +169,8 @@ impl FileSources {
         let Some(peers) = connection.transport.peers() else { return };
         let file = pb::VersionOfFile { inode: id_bytes(self.inode), version: self.version };
         let request = pb::FindSourcesRequest { files: vec![file], fetching: self.waits };
-        let answer = peers.find_sources(&connection.credentials, request);
+        let login = connection.login();
+        let answer = peers.find_sources(&login.credentials, request);
         let answer = match timeout(ASK_TIMEOUT, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {

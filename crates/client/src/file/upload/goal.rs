@@ -12,7 +12,9 @@ use coffer_model::id::{ClusterId, InodeId};
 use coffer_model::object::{AttrsLeaf, EntryKey, HeadLeaf, Kind, LeafHash};
 use coffer_model::op::{Change, HeadChange, Op};
 
+use super::previous::PreviousChunks;
 use super::{FILE_MODE, NewContent, Target, Uploaded};
+use crate::local::xattrs::OWNER;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{
     FIRST_KEY, FileKeys, Found, Keys, Wrapped, open_attributes, plain_attrs, seal_attributes,
@@ -108,6 +110,16 @@ impl Goal {
             Self::New { .. } => ChunkClass::Large,
             Self::Existing(existing) => existing.head.leaf.class,
         })
+    }
+
+    /// The chunks that the new version can share with the current one.
+    pub(super) fn previous(&self, class: ChunkClass) -> Option<PreviousChunks> {
+        match self {
+            Self::Existing(it) if it.head.leaf.class == class => {
+                PreviousChunks::of(it.inode, &it.head.leaf)
+            }
+            _ => None,
+        }
     }
 
     pub(super) fn file_key(&self, target: &Target<'_>, content: &NewContent<'_>) -> Arc<FileKeys> {
@@ -210,9 +222,14 @@ impl Existing {
             return Ok(None);
         }
         let former = open_attributes(cluster, self.inode, key, existing)?;
+        let mut xattrs = content.xattrs.clone().unwrap_or_else(|| former.xattrs.clone());
+        // A local file cannot have this attribute, which a mount stores.
+        if let Some(owner) = former.xattrs.get(OWNER).filter(|_| xattrs.get(OWNER).is_none()) {
+            xattrs.insert(OWNER, owner)?;
+        }
         let attrs = Attrs {
             mode: content.mode.map_or(former.mode, Mode::from_bits),
-            xattrs: content.xattrs.clone().unwrap_or_else(|| former.xattrs.clone()),
+            xattrs,
             mtime_ns: former.mtime_ns,
         };
         if attrs == former {

@@ -33,26 +33,41 @@ impl Seal {
         slot: u64,
         bytes: Vec<u8>,
     ) -> Result<Option<(Sealed, SlotChunk)>, ClientError> {
+        self.slot_replacing(slot, bytes, None)
+    }
+
+    /// The same, but unchanged bytes give the `previous` chunk again, if that is encrypted with the current key.
+    pub(crate) fn slot_replacing(
+        &self,
+        slot: u64,
+        mut bytes: Vec<u8>,
+        previous: Option<SlotChunk>,
+    ) -> Result<Option<(Sealed, SlotChunk)>, ClientError> {
         if is_zero(&bytes) {
             return Ok(None);
         }
-        let mut bytes = bytes;
         if self.vault.padding() == Padding::Bucket {
             bytes.resize(padded_len(bytes.len(), class_bytes(self.class)), 0);
         }
         let plaintext = Plaintext::from(bytes);
-        let context =
-            ChunkContext { cluster: self.cluster, inode: self.inode, write: self.write, slot };
-        let sealed = seal_chunk(self.key.latest(), &context, &plaintext)?;
-        let entry = SlotChunk {
-            chunk: sealed.id(),
-            length: u32::try_from(sealed.bytes().len()).unwrap_or(u32::MAX),
-            write: self.write,
-            generation: self.key.generation(),
-            scheme: Redundancy::Replicas,
+        let (length, generation) = (sealed_len(plaintext.len()), self.key.generation());
+        let length = u32::try_from(length).unwrap_or(u32::MAX);
+        let seal = |write: WriteId| {
+            let context = ChunkContext { cluster: self.cluster, inode: self.inode, write, slot };
+            seal_chunk(self.key.latest(), &context, &plaintext)
         };
-        debug_assert_eq!(sealed.bytes().len(), sealed_len(plaintext.len()));
-        Ok(Some((sealed.into(), entry)))
+        if let Some(previous) =
+            previous.filter(|it| (it.length, it.generation) == (length, generation))
+        {
+            let sealed = seal(previous.write)?;
+            if sealed.id() == previous.chunk {
+                return Ok(Some((sealed.into(), previous)));
+            }
+        }
+        let sealed = seal(self.write)?;
+        debug_assert_eq!(u32::try_from(sealed.bytes().len()), Ok(length));
+        let (chunk, write, scheme) = (sealed.id(), self.write, Redundancy::Replicas);
+        Ok(Some((sealed.into(), SlotChunk { chunk, length, write, generation, scheme })))
     }
 }
 

@@ -79,7 +79,7 @@ impl Metadata {
             };
             for holding in &answer.holdings {
                 let newer = all.last().map(|newer| newer.began);
-                let (held, place) = match self
+                let (mut held, place) = match self
                     .open_holding(&directory, holding, context, newer)
                     .await
                 {
@@ -96,6 +96,9 @@ impl Metadata {
                     }
                     held => held?,
                 };
+                if held.ended.is_some() {
+                    Box::pin(self.open_moved_share(&mut held.found)).await?;
+                }
                 if newer.is_some_and(|newer| newer < held.began) {
                     return Err(ClientError::tampered("a history out of order"));
                 }
@@ -109,6 +112,33 @@ impl Metadata {
                 return Ok(all);
             }
         }
+    }
+
+    /// The key of a share that has moved may be encrypted to a vault that is not above its previous name. Opens it where it
+    /// is now, if the user can.
+    async fn open_moved_share(&self, found: &mut Found) -> Result<(), ClientError> {
+        if !found.is_closed()
+            || found.vault.inode() != found.inode()
+            || !found.vault.has_new_parent()
+        {
+            return Ok(());
+        }
+        let current = match self.retrace(found.inode(), &found.vault, None).await {
+            Err(
+                ClientError::Denied { .. }
+                | ClientError::NotFound { .. }
+                | ClientError::OtherRelease,
+            ) => return Ok(()),
+            traced => traced?.entry.map(|(_, current)| current),
+        };
+        let is_same = |it: &Found| {
+            (it.inode(), it.vault.inode(), it.kind())
+                == (found.inode(), found.inode(), found.kind())
+        };
+        if let Some(current) = current.filter(is_same) {
+            (found.secret, found.vault) = (current.secret, current.vault);
+        }
+        Ok(())
     }
 
     async fn open_holding(
@@ -191,7 +221,8 @@ impl Metadata {
         let is_current = page_token.is_empty() && until.is_none();
         let request =
             pb::ListVersionsRequest { inode: id_bytes(inode), page_size, page_token, min_revision };
-        let answer = connection.transport.list_versions(&connection.credentials, request).await;
+        let answer =
+            connection.transport.list_versions(&connection.login().credentials, request).await;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
         connection.admit_revision(answer.revision, min_revision, &answer.position).await?;

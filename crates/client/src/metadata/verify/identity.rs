@@ -313,7 +313,10 @@ pub(crate) fn user_record(
     user_of(&proof.verify(cluster, |_, _| false)?.into_inner(), cluster, name)
 }
 
-fn group_of(op: &ProvenOp, name: &UserName) -> Result<(GroupLeaf, PublicKey), ClientError> {
+pub(super) fn group_of(
+    op: &ProvenOp,
+    name: &UserName,
+) -> Result<(GroupLeaf, PublicKey), ClientError> {
     let found = op.leaf(&Object::Group(name.clone()))?;
     match found.leaf {
         Leaf::Group(group) => Ok((group, found.hash.as_identity())),

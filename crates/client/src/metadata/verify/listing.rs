@@ -6,6 +6,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use coffer_model::id::NameTag;
 use coffer_proto::v1 as pb;
+use coffer_service::grpc::caller::for_present_caller;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
@@ -34,6 +35,8 @@ pub(crate) struct Listing {
     ahead: Option<AbortOnDropHandle<Result<pb::ListResponse, Status>>>,
     /// Whether digests are asked for.
     pub(crate) digests: bool,
+    /// How many files were omitted because their content at that time was purged. Unsigned.
+    pub(crate) purged: u64,
 }
 
 /// From where a page of a listing is asked for. Callers hold it between pages, and may go on at a gateway of another release.
@@ -90,6 +93,7 @@ impl Listing {
             looks_ahead: false,
             ahead: None,
             digests: false,
+            purged: 0,
         }
     }
 
@@ -206,7 +210,10 @@ impl Listing {
             None => {
                 connection
                     .transport
-                    .list(&connection.credentials, self.request(metadata.at(), min_revision))
+                    .list(
+                        &connection.login().credentials,
+                        self.request(metadata.at(), min_revision),
+                    )
                     .await
             }
         };
@@ -227,15 +234,22 @@ impl Listing {
                 connection.admit_revision(answer.revision, min_revision, &answer.position).await?;
             }
         }
+        if answer.purged > 0 && metadata.is_past() {
+            if self.purged == 0 {
+                metadata.note_purged();
+            }
+            self.purged += u64::from(answer.purged);
+        }
         self.revision = Some(answer.revision);
         self.page_token = std::mem::take(&mut answer.next_page_token);
         self.ended = self.page_token.is_empty();
         if self.looks_ahead && !self.ended {
             let (connection, request) =
                 (Arc::clone(connection), self.request(metadata.at(), answer.revision));
-            self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(async move {
-                connection.transport.list(&connection.credentials, request).await
-            })));
+            let list = async move {
+                connection.transport.list(&connection.login().credentials, request).await
+            };
+            self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(for_present_caller(list))));
         }
         Ok(Some(answer))
     }
@@ -249,6 +263,7 @@ impl Listing {
             want: Some(self.want),
             deleted: self.deleted,
             digests: self.digests,
+            skip_purged: true,
             at,
             after: self.given.map(|tag| Bytes::copy_from_slice(tag.as_bytes())).unwrap_or_default(),
         }

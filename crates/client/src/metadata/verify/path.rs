@@ -29,7 +29,8 @@ pub(crate) struct Traced {
     /// Who signed the entries since the root of the enclosing vault.
     authors: Vec<PrincipalId>,
     is_linked: bool,
-    is_live: bool,
+    /// Whether it is in the tree, and not in the trash.
+    pub(crate) is_live: bool,
 }
 
 /// The current state of a file or directory that is to get another name.
@@ -70,7 +71,7 @@ impl Metadata {
 
     /// The same for an inode that the user has opened before. Any writer can sign an entry with any inode id, so the result must be in
     /// the same home and have the known key.
-    pub(super) async fn retrace(
+    pub(crate) async fn retrace(
         &self,
         inode: InodeId,
         vault: &Vault,

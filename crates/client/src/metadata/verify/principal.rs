@@ -13,6 +13,7 @@ use coffer_proto::v1::query::Query;
 use coffer_proto::{QUERIES_PER_READ, v1 as pb};
 
 use super::identity::Identity;
+use super::identity::group_of;
 use super::proofs::Proven;
 use super::{KnownRecord, ensure, wrong_answer};
 use crate::metadata::connection::Connection;
@@ -96,6 +97,25 @@ impl Connection {
         name: &UserName,
     ) -> Result<Option<Principal>, ClientError> {
         Ok(self.query_principals(&[by_name(name)]).await?.pop().flatten())
+    }
+
+    /// The ID and the identity that the cluster reports for a name, whatever is pinned.
+    pub(crate) async fn unpinned(
+        &self,
+        name: &UserName,
+    ) -> Result<(PrincipalId, PublicKey), ClientError> {
+        let mut reading = self.ask(vec![Query::User(by_name(name))]).await?;
+        let Some(Answer::User(answer)) = reading.answers.pop() else { return Err(wrong_answer()) };
+        let leaf = answer
+            .user
+            .as_ref()
+            .ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
+        if answer.home.is_some() {
+            let (group, identity) = group_of(reading.proven.op(leaf)?, name)?;
+            return Ok((group.principal, identity));
+        }
+        let (user, _) = self.verifier.user(&reading.proven, leaf, name, &answer.renewals)?;
+        Ok((user.principal, user.identity))
     }
 
     /// Users and groups by id, in that order.
@@ -204,7 +224,7 @@ impl Connection {
             *query == by_id(&id) || *query == by_name(name),
             "a different user than was requested",
         )?;
-        ensure(self.people.allows(name, id, has_identity), "a key that is not the pinned one")
+        ensure(self.people.allows(name, id, has_identity)?, "a key that is not the pinned one")
             .map_err(|_| ClientError::KeyChanged { name: name.to_string() })
     }
 

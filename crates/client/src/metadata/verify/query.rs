@@ -94,6 +94,8 @@ fn weight_of(query: &Query) -> usize {
         | Query::Record(_)
         | Query::VaultsBelow(_)
         | Query::EarlierKeys(_)
+        | Query::Retention(_)
+        | Query::HistorySize(_)
         | Query::User(_) => 0,
     };
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
@@ -140,7 +142,7 @@ impl Connection {
         };
         let response = self
             .transport
-            .read(&self.credentials, request)
+            .read(&self.login().credentials, request)
             .await
             .map_err(|status| ClientError::of_status(&status))?;
         let proven = self.verifier.prove(&response.proofs.unwrap_or_default())?;

@@ -73,7 +73,7 @@ impl Session {
         Ok(rotation)
     }
 
-    async fn rotate_one(&self, path: &RemotePath) -> Result<(), ClientError> {
+    pub(crate) async fn rotate_one(&self, path: &RemotePath) -> Result<(), ClientError> {
         let mut attempts = self.attempts(path.to_string());
         loop {
             let place = self.place_to_change(path, nothing()).await?;
@@ -144,7 +144,7 @@ impl Session {
         !vault.is_in_force() && vault.is_open() && self.may_write(vault)
     }
 
-    fn may_write(&self, vault: &Vault) -> bool {
+    pub(crate) fn may_write(&self, vault: &Vault) -> bool {
         self.connection().role_in(vault) >= Some(Role::Writer)
     }
 

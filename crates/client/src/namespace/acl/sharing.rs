@@ -11,7 +11,6 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::{EntryKey, EntryLeaf, Role, VAULT_ROOT_WRAP};
 use coffer_model::op::{Change, Op, Rejection};
-use coffer_model::signing::PublicKey;
 use coffer_model::time::LogTime;
 
 pub(crate) use self::record::{Draft, StoredPath};
@@ -420,29 +419,6 @@ impl Session {
             home.inode() == vault.home() && self.connection().role_in(home) == Some(Role::Admin)
         };
         vault.home() == self.home() || self.connection().group_homes().iter().any(administers)
-    }
-
-    /// The public key pinned for a user: the first one seen, or a successor that it has signed.
-    pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
-        // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
-        match self.metadata.meet(name).await {
-            Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
-                let known = self.metadata.people().identity(name);
-                known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
-            }
-            met => met.map(|met| met.identity),
-        }
-    }
-
-    /// Pins the key that the cluster reports for a user, even if it differs from the pinned one.
-    pub async fn accept_key(&self, name: &UserName) -> Result<PublicKey, ClientError> {
-        if name == self.name() {
-            return Err(ClientError::Invalid {
-                what: "your own key is not in question".to_owned(),
-            });
-        }
-        self.metadata.people().forget(name);
-        self.metadata.meet(name).await.map(|met| met.identity)
     }
 }
 

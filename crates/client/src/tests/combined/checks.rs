@@ -199,8 +199,10 @@ impl<'a> Checks<'a> {
                 }
             }
         }
-        // A restricted item closes the history of its path.
-        if now.descend(root, names).is_some_and(|id| !now.can(user, Role::Reader, id)) {
+        // A restricted item closes the history of its path. After an expiry, `past` checks what must be kept.
+        if now.is_expired
+            || now.descend(root, names).is_some_and(|id| !now.can(user, Role::Reader, id))
+        {
             must.clear();
         }
         let result = self.session.versions(&remote(path)).await;
@@ -242,7 +244,7 @@ impl<'a> Checks<'a> {
                 history.states[time].actor,
                 now.is_folder(id),
             );
-            if history.must_list_in_trash(user, folder, id) {
+            if !now.is_expired && history.must_list_in_trash(user, folder, id) {
                 must.push(row.clone());
             }
             if now.reaches(user, folder, parent)

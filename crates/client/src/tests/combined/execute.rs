@@ -7,14 +7,17 @@ use std::sync::Arc;
 
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::Role;
+use coffer_model::order::RETENTION_MS;
+use coffer_model::retention::{DAY_MS, PurgeParts};
 use tempfile::TempDir;
 
 use super::history::History;
-use super::model::{Name, USERS, show};
+use super::model::{GROUPS, Name, USERS, show};
 use super::operations::{After, ListChange, Operation, Step};
 use super::runner::is_rejection;
 use crate::local::state_dir::StateDir;
-use crate::testing::{FakeCluster, TestUser};
+use crate::testing::{FakeCluster, START_MS, TestUser};
+use crate::tests::drafts;
 use crate::{
     AccessChange, ClientError, GroupChange, Moment, PublishOptions, PutOptions, Session,
     SetBackMode, Silent, SyncOptions, Which, WriteOptions,
@@ -57,6 +60,7 @@ impl Cluster {
     ) -> Result<(), ClientError> {
         // The cached share list expires by the wall clock, which would make runs differ.
         self.sessions[step.user].metadata.forget_shares();
+        self.servers.tick(START_MS + 1000 * history.states.len() as u64);
         let result = self.call(history, step).await;
         self.note_revision(step.user).await;
         result
@@ -70,6 +74,11 @@ impl Cluster {
     async fn login(&mut self, user: Name) {
         let state = StateDir::at(self.dir.path().join(format!("{user}-{}", self.revisions.len())));
         self.sessions.insert(user, self.servers.login(&self.users[user], &state).await);
+    }
+
+    async fn set_rule(&self, user: Name, path: &[Name], rule: &str) -> Result<(), ClientError> {
+        let key = self.users[user].unlock();
+        self.sessions[user].set_retention(&key, &remote(path), rule.parse().ok()).await.map(drop)
     }
 
     async fn note_revision(&mut self, user: Name) {
@@ -98,6 +107,19 @@ impl Cluster {
                     .overwrite_range(&remote(path), 1, &step.content(0), &options)
                     .await
                     .map(drop)
+            }
+            Operation::Save(path) => {
+                let mut draft = drafts::open(&session, &remote(path)).await?;
+                draft.check_writable()?;
+                draft.set_length(0).await?;
+                draft.write(0, &step.content(0)).await?;
+                draft.commit().await
+            }
+            Operation::Patch(path) => {
+                let lookup = session.lookup(&remote(path), true).await?;
+                let mut draft = session.open_draft(lookup, &Default::default())?;
+                draft.write(1, &step.content(0)).await?;
+                draft.commit().await
             }
             Operation::Move(from, to) => session.rename(&remote(from), &remote(to)).await.map(drop),
             Operation::Remove(path) => session.remove(&remote(path), true).await,
@@ -173,6 +195,29 @@ impl Cluster {
                         .await?
                         .failures,
                 )
+            }
+            Operation::Purge(path) => {
+                let key = self.users[step.user].unlock();
+                session
+                    .request_purge(&key, &remote(path), PurgeParts::selected(true, true))
+                    .await
+                    .map(drop)
+            }
+            Operation::Keep(path) => self.set_rule(step.user, path, "1s:forever").await,
+            Operation::Expire => {
+                let now = history.now();
+                for home in USERS.into_iter().chain(GROUPS) {
+                    let owns = |user: &Name| now.home(home).is_some_and(|id| now.owns(user, id));
+                    let Some(owner) = USERS.into_iter().find(owns) else { continue };
+                    self.sessions[owner].metadata.forget_shares();
+                    self.set_rule(owner, &[home], "4s:forever").await?;
+                }
+                self.servers.pass(RETENTION_MS + DAY_MS);
+                self.servers.remove_history();
+                for user in USERS {
+                    self.login(user).await;
+                }
+                Ok(())
             }
             Operation::Login => {
                 self.login(step.user).await;

@@ -31,6 +31,9 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
         let template = generator.random.pick(templates.iter()).unwrap();
         generator.add(None, template);
     }
+    if seed % 4 >= 2 {
+        generator.add(Some("ann"), "expire");
+    }
     // Checks cost more than changes, so each script ends with those of two users.
     let now = generator.history.now();
     let guests = USERS[1..].iter().flat_map(|user| [*user].repeat(now.roots(user).len()));
@@ -124,7 +127,9 @@ impl Generator {
             "MEMBERSHIP" => random.pick(["writer", "admin"])?.to_owned(),
             "NAME" => random.pick(NAMES)?.to_owned(),
             "FILES" => random.pick(FILES)?.to_owned(),
-            "MOMENT" => format!("@{}", random.pick(5..=now.label)?),
+            "MOMENT" => {
+                format!("@{}", random.pick((5..=now.label).filter(|time| now.keeps(*time)))?)
+            }
             "FOLDER" => show(random.pick(folders())?),
             "NEW" => show(&join(random.pick(folders())?, random.pick(NAMES)?)),
             "OLD" => show(random.pick(history.paths.iter().filter(|path| fits(path)))?),

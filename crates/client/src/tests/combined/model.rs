@@ -26,6 +26,10 @@ pub(super) struct State {
     pub(super) label: usize,
     pub(super) actor: Name,
     pub(super) items: Vec<Item>,
+    /// When the last purge was requested.
+    pub(super) purged: usize,
+    /// Whether purges and rules have removed history.
+    pub(super) is_expired: bool,
 }
 
 /// A file or folder. In the trash it keeps its last parent and name.
@@ -111,6 +115,11 @@ pub(super) fn join(path: &[Name], name: Name) -> Path {
 impl State {
     pub(super) fn ids(&self) -> std::ops::Range<Id> {
         0..self.items.len()
+    }
+
+    /// Whether the state at an earlier time must read back exactly (S74).
+    pub(super) fn keeps(&self, time: usize) -> bool {
+        !self.is_expired || time.is_multiple_of(4) && time >= self.purged
     }
 
     pub(super) fn home(&self, name: Name) -> Option<Id> {

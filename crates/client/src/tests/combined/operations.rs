@@ -7,9 +7,12 @@ use super::model::{GROUPS, NAMES, Name, PUBLIC, Path, USERS};
 /// Weights and templates of generated steps. `generate` fills in the upper-case words.
 pub(super) const TEMPLATES: &[(usize, &str)] = &[
     (4, "mkdir NEW"),
-    (6, "put NEW"),
-    (6, "put ITEM"),
-    (4, "edit ITEM"),
+    (3, "put NEW"),
+    (3, "save NEW"),
+    (3, "put ITEM"),
+    (3, "save ITEM"),
+    (2, "edit ITEM"),
+    (2, "patch ITEM"),
     (14, "mv ITEM NEW"),
     (8, "rm ITEM"),
     (14, "share ITEM PRINCIPAL ROLE"),
@@ -31,6 +34,8 @@ pub(super) const TEMPLATES: &[(usize, &str)] = &[
     (2, "revert ITEM"),
     (4, "restore OLD MOMENT"),
     (6, "rollback FOLDER MOMENT"),
+    (2, "purge ITEM"),
+    (2, "keep FOLDER"),
     (3, "login"),
     (2, "check"),
     (3, "past MOMENT"),
@@ -46,6 +51,9 @@ pub(super) enum Operation {
     Put(Path),
     /// Overwrites a file from its second byte on.
     Edit(Path),
+    /// `put` and `edit` as a mount does them.
+    Save(Path),
+    Patch(Path),
     Move(Path, Path),
     Remove(Path),
     List(Path, ListChange),
@@ -69,6 +77,13 @@ pub(super) enum Operation {
     Restore(Path, After),
     /// `restore --at` of a folder.
     Rollback(Path, After),
+    /// Requests a purge, which [`Self::Expire`] carries out.
+    Purge(Path),
+    /// Gives a folder a rule that keeps the state after every step.
+    Keep(Path),
+    /// Gives every home a rule that keeps the state after every fourth step, and lets the retention period pass. Only checks
+    /// can follow.
+    Expire,
     /// Continues on a new machine.
     Login,
     /// Compares everything the user sees with the model.
@@ -101,6 +116,8 @@ impl Step {
             ["mkdir", at] => Operation::Mkdir(path(at)),
             ["put", at] => Operation::Put(path(at)),
             ["edit", at] => Operation::Edit(path(at)),
+            ["save", at] => Operation::Save(path(at)),
+            ["patch", at] => Operation::Patch(path(at)),
             ["mv", from, to] => Operation::Move(path(from), path(to)),
             ["rm", at] => Operation::Remove(path(at)),
             ["share", at, who, it] => {
@@ -126,6 +143,9 @@ impl Step {
             ["revert", at] => Operation::Revert(path(at)),
             ["restore", at, step] => Operation::Restore(path(at), after(step)),
             ["rollback", at, step] => Operation::Rollback(path(at), after(step)),
+            ["purge", at] => Operation::Purge(path(at)),
+            ["keep", at] => Operation::Keep(path(at)),
+            ["expire"] => Operation::Expire,
             ["login"] => Operation::Login,
             ["check"] => Operation::Check,
             ["past", step] => Operation::Past(after(step)),

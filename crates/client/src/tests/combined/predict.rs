@@ -48,8 +48,8 @@ impl Change<'_> {
                 require(now.child(parent, name).is_none())?;
                 self.state.create(parent, name);
             }
-            Operation::Put(path) => self.put(path, &step.content(0))?,
-            Operation::Edit(path) => {
+            Operation::Put(path) | Operation::Save(path) => self.put(path, &step.content(0))?,
+            Operation::Edit(path) | Operation::Patch(path) => {
                 let id = self.open(path, Role::Writer)?;
                 let (old, new) = (now.content(id)?, step.content(0));
                 let rest = old.get(1 + new.len()..).unwrap_or_default();
@@ -97,6 +97,18 @@ impl Change<'_> {
                 return self.restore(id, then, path, history.must_find(user, root, id, then));
             }
             Operation::Rollback(path, step) => return self.roll_back(path, history.at(*step)),
+            Operation::Purge(path) => {
+                let place = now.resolve(user, path);
+                let id = place.item().filter(|id| now.owns(user, *id))?;
+                // A file that is reached only through its own share has no directory to name it in.
+                require(place != Place::Root(id) || now.is_folder(id))?;
+                self.state.purged = self.state.time;
+            }
+            Operation::Keep(path) => {
+                self.open(path, Role::Reader)
+                    .filter(|id| now.is_folder(*id) && now.owns(user, *id))?;
+            }
+            Operation::Expire => self.state.is_expired = true,
             Operation::Login | Operation::Check | Operation::Past(_) => {}
         }
         Some(Expect::Success)

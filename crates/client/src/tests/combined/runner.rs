@@ -38,6 +38,7 @@ pub(super) fn is_rejection(error: &ClientError) -> bool {
     matches!(
         error,
         ClientError::NotFound { .. }
+            | ClientError::Purged
             | ClientError::Exists { .. }
             | ClientError::Denied { .. }
             | ClientError::NotEmpty { .. }

@@ -81,6 +81,14 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         example: "restore tree",
     },
     Exception {
+        reason: "Hiding: restoring a version of a hidden file replaces that file with a copy of the version.",
+        fields: "Answer.walk",
+        ways: &[Swap],
+        effects: &[Miswrites],
+        operations: &["restore version"],
+        example: "restore version",
+    },
+    Exception {
         reason: "Hiding: a version that is placed after the end of its name is left out.",
         fields: "Version.head SignedOp.sequence ListVersionsResponse.proofs Proofs.ops",
         ways: EVERY_WAY,
@@ -89,10 +97,27 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         example: "versions of removed",
     },
     Exception {
+        reason: "Hiding: nothing proves that a list of rules and purge requests is complete.",
+        fields: "Answer.retention RetentionAnswer.ops RetentionAnswer.next RetentionOp.op ProvenLeaf.op",
+        ways: EVERY_WAY,
+        effects: &[Omits, Misreports],
+        operations: &["retention"],
+        example: "retention",
+    },
+    Exception {
+        reason: "The size of history is unsigned, like usage.",
+        fields: "Answer.history_size HistorySizeAnswer.version_bytes HistorySizeAnswer.trash_bytes \
+                 HistorySizeAnswer.directories HistorySizeAnswer.deleted_directories HistorySizeAnswer.next",
+        ways: EVERY_WAY,
+        effects: &[Mislabels],
+        operations: &["history size"],
+        example: "history size",
+    },
+    Exception {
         reason: "Denial of service: tickets, tokens and hints that the cluster rejects, or that \
                  claim another release.",
         fields: "Entry.ticket ContentAnswer.ticket ListResponse.next_page_token ListResponse.at \
-                 WalkAnswer.at MomentAnswer.history_since Vault.kind Vault.group \
+                 ListResponse.purged WalkAnswer.at MomentAnswer.history_since Vault.kind Vault.group \
                  Vault.group_epoch Vault.cited_group",
         ways: EVERY_WAY,
         effects: &[Fails, Omits, WritesInVain],
@@ -103,7 +128,8 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         reason: "Backdating: log positions, counts and the retention period are unsigned; times \
                  are bounded only by an op's deadline.",
         fields: "SignedOp.sequence Entry.versions_before Version.log_time_ms Holding.began_ms \
-                 Holding.ended_ms Trashed.since_ms TrashAnswer.retention_ms SharedVault.since_ms",
+                 Holding.ended_ms Trashed.since_ms TrashAnswer.retention_ms SharedVault.since_ms \
+                 RetentionAnswer.hold_ms RetentionOp.log_time_ms",
         ways: EVERY_WAY,
         effects: &[Mislabels],
         operations: &[],

@@ -14,6 +14,7 @@ use coffer_metadata_core::MemoryTables;
 use coffer_model::id::{InodeId, WriteId};
 use coffer_model::name::UserName;
 use coffer_model::object::Role;
+use coffer_model::retention::PurgeParts;
 use tempfile::TempDir;
 
 use super::gateway::Gateway;
@@ -70,6 +71,12 @@ impl Fixture {
             it.add_user(user, it.cluster.login_state(&users[user], &nowhere).await);
         }
         Box::pin(it.create_and_share()).await;
+        for root in [OWNER.root, MEMBER.root] {
+            let (ada, key) = (it.session("ada"), users["ada"].unlock());
+            ada.set_retention(&key, &path(root), "daily:1y".parse().ok()).await.unwrap();
+            let (file, parts) = (path(&format!("{root}/file")), PurgeParts::selected(true, true));
+            ada.request_purge(&key, &file, parts).await.unwrap();
+        }
         it.earlier = it.cluster.snapshot();
         it.keys.prepare(&it.gateway.log.lock().unwrap().submitted);
         it.cluster.tick(START_MS + 2000);

@@ -5,6 +5,7 @@ use std::fmt::Debug;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use coffer_model::name::RemotePath;
 use coffer_model::object::Role;
@@ -14,6 +15,7 @@ use futures_util::future::LocalBoxFuture;
 use super::fixture::{Actor, EARLIER_MS, GUEST, MEMBER, OWNER, give, name, named_put, take};
 use super::gateway::{Gateway, Server};
 use crate::history::past::Moment;
+use crate::history::retention::Retention;
 use crate::history::versions::Which;
 use crate::namespace::acl::groups::GroupChange;
 use crate::namespace::acl::sharing::AccessChange;
@@ -142,6 +144,11 @@ operations! { s, c;
         "versions of removed" by ALL => rows(s.versions(&c.at("old")).await?);
         "read version" by ALL => content(s, &c.at("file"), Some(2)).await;
         "list past" by ALL => rows(s.as_of(EARLIER).await?.list(&c.root(), false).await?);
+        "retention" by &[OWNER, MEMBER] => {
+            let Retention { rules, purges } = s.retention(c.root().home().unwrap()).await?;
+            Ok([rows(rules)?, rows(purges)?].concat())
+        };
+        "history size" by &[OWNER, MEMBER] => rows([s.history_size(&c.root(), Duration::MAX).await?.total]);
         "trash" by ALL => rows(s.trash(&c.root(), true).await?);
         "undelete" by ALL => done(s.undelete(&c.at("dir/gone")).await);
         "restore version" by ALL, into "file" => done(s.restore_version(&c.at("file"), 2).await);

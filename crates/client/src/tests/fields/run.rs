@@ -16,8 +16,19 @@ use crate::local::state_dir::StateDir;
 use crate::types::error::ClientError;
 
 /// Output fields that show unsigned times, log positions and counts.
-const UNSIGNED: [&str; 8] =
-    ["version", "restored", "revision", "committed", "at", "deleted", "kept_until", "since"];
+const UNSIGNED: [&str; 11] = [
+    "version",
+    "restored",
+    "revision",
+    "committed",
+    "at",
+    "deleted",
+    "kept_until",
+    "since",
+    "effective",
+    "versions",
+    "trash",
+];
 
 /// How a run differs from the honest one without failing verification. The mildest come first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

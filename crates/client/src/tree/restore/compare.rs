@@ -99,7 +99,14 @@ impl Comparison<'_> {
             let next = earlier.into_iter().chain(later).min();
             let was = if earlier == next { then.take() } else { None };
             let current = if later == next { now.take() } else { None };
-            let Some(found) = was.as_ref().or(current.as_ref()) else { return Ok(()) };
+            let Some(found) = was.as_ref().or(current.as_ref()) else {
+                // A file whose content was purged looks as if it had been created since, so nothing may be removed.
+                return if then.listing.purged > 0 {
+                    self.tally.fail(path, ClientError::Purged)
+                } else {
+                    Ok(())
+                };
+            };
             self.name(join(path, &found.name)?, (was_in, was_in.inode), was, current)?;
             if self.unlocated.len() >= IN_FLIGHT {
                 self.locate_missing().await?;

@@ -466,5 +466,6 @@ fn stat_of(found: &fs::Metadata, target: Option<Vec<u8>>) -> Stat {
         class: None,
         target,
         etag: None,
+        has_access_list: false,
     }
 }

@@ -113,6 +113,21 @@ impl Session {
         Ok(grants)
     }
 
+    /// The user's role at a path, and whether the item itself is restricted.
+    pub async fn role_at(&self, path: &RemotePath) -> Result<(Option<Role>, bool), ClientError> {
+        let place = self.place(path, nothing()).await?;
+        if matches!(place, Place::Top | Place::Way(_)) {
+            return Ok((None, false));
+        }
+        let (_, vault) = place.opened(path)?;
+        let inode = match place {
+            Place::Name(located) => located.live(path)?.inode(),
+            _ => vault.inode(),
+        };
+        let own_list = vault.shared().filter(|list| list.vault == inode);
+        Ok((self.connection().role_in(&vault), own_list.is_some_and(|list| list.leaf.restricted)))
+    }
+
     /// What others have shared with the user.
     pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
         self.metadata.forget_shares();

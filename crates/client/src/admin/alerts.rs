@@ -1,0 +1,149 @@
+//! Findings of attack detection, and decoy files. Findings are the word of the metadata leader: nothing verifies them.
+
+use coffer_model::audit::{AlertAction, AlertRequest, EVENT_QUERY_MS_MAX};
+use coffer_model::id::InodeId;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+use coffer_model::signing::Signer;
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::reason_of;
+use tonic::Status;
+
+use crate::admin::Administration;
+use crate::session::Session;
+use crate::transport::Transport;
+use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
+
+impl Session {
+    /// A page of the findings about this user and their files.
+    pub async fn findings(
+        &self,
+        request: pb::ListFindingsRequest,
+    ) -> Result<pb::ListFindingsResponse, ClientError> {
+        let connection = self.connection();
+        let request = pb::ListFindingsRequest { administrator: None, ..request };
+        connection
+            .transport
+            .list_findings(Some(&connection.login().credentials), request)
+            .await
+            .map_err(rejected)
+    }
+
+    /// Fills in the paths of the findings' files, as far as the user can see them.
+    pub async fn add_paths(&self, findings: &mut [pb::Finding]) -> Result<(), ClientError> {
+        let inodes = |finding: &pb::Finding| -> Vec<InodeId> {
+            finding.inodes.iter().filter_map(|id| InodeId::try_from(id.as_ref()).ok()).collect()
+        };
+        let paths = self.paths_of(&findings.iter().flat_map(inodes).collect()).await?;
+        for finding in findings {
+            finding.paths = inodes(finding)
+                .iter()
+                .filter_map(|id| paths.get(id))
+                .map(RemotePath::exact)
+                .collect();
+        }
+        Ok(())
+    }
+
+    /// Makes a file a decoy.
+    pub async fn watch_file(&self, path: &RemotePath) -> Result<(), ClientError> {
+        let stat = self.stat(path).await?;
+        let inode = stat.inode.filter(|_| stat.kind == Kind::File);
+        let inode = inode.ok_or_else(|| ClientError::NotAFile { what: path.to_string() })?;
+        let request =
+            pb::WatchFileRequest { inode: inode.as_bytes().to_vec().into(), ..Default::default() };
+        let connection = self.connection();
+        match connection
+            .transport
+            .watch_file(&connection.login().credentials, request)
+            .await
+            .map_err(rejected)
+        {
+            Err(ClientError::Denied { .. }) => Err(ClientError::Denied {
+                what: "a decoy must be in your home, or in the home of a group that you administer"
+                    .to_owned(),
+            }),
+            done => done.map(drop),
+        }
+    }
+}
+
+impl Administration {
+    /// A page of all findings.
+    pub async fn findings(
+        &self,
+        administrator: &dyn Signer,
+        request: pb::ListFindingsRequest,
+    ) -> Result<pb::ListFindingsResponse, ClientError> {
+        let administrator = self.sign_alert(administrator, AlertAction::ListFindings);
+        let request = pb::ListFindingsRequest { administrator, ..request };
+        self.transport.list_findings(None, request).await.map_err(rejected)
+    }
+
+    /// Marks a finding, and further ones like it, as expected until a time; 0 ends that.
+    pub async fn expect_finding(
+        &self,
+        administrator: &dyn Signer,
+        id: &str,
+        until_ms: u64,
+        any_network: bool,
+    ) -> Result<(), ClientError> {
+        let action = AlertAction::ExpectFinding { id: id.to_owned(), until_ms, any_network };
+        let administrator = self.sign_alert(administrator, action);
+        let request =
+            pb::ExpectFindingRequest { id: id.to_owned(), until_ms, any_network, administrator };
+        self.transport.expect_finding(request).await.map(drop).map_err(rejected)
+    }
+
+    /// All decoys.
+    pub async fn watched_files(
+        &self,
+        administrator: &dyn Signer,
+    ) -> Result<Vec<pb::WatchedFile>, ClientError> {
+        let administrator = self.sign_alert(administrator, AlertAction::ListWatchedFiles);
+        let response =
+            self.transport.list_watched_files(pb::ListWatchedFilesRequest { administrator }).await;
+        Ok(response.map_err(rejected)?.files)
+    }
+
+    /// Makes a decoy an ordinary file again.
+    pub async fn unwatch_file(
+        &self,
+        administrator: &dyn Signer,
+        file: InodeId,
+    ) -> Result<(), ClientError> {
+        let administrator = self.sign_alert(administrator, AlertAction::UnwatchFile(file));
+        let request =
+            pb::UnwatchFileRequest { inode: file.as_bytes().to_vec().into(), administrator };
+        self.transport.unwatch_file(request).await.map(drop).map_err(rejected)
+    }
+
+    fn sign_alert(
+        &self,
+        administrator: &dyn Signer,
+        action: AlertAction,
+    ) -> Option<pb::AlertSignature> {
+        let signed_until_ms = own_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
+        let (key, signature) =
+            AlertRequest { action, signed_until_ms }.sign(&self.cluster(), administrator);
+        let (key, signature) =
+            (key.as_bytes().to_vec().into(), signature.as_bytes().to_vec().into());
+        Some(pb::AlertSignature {
+            signed_until_ms,
+            signature: Some(pb::AdministratorSignature { key, signature }),
+        })
+    }
+}
+
+fn rejected(status: Status) -> ClientError {
+    match reason_of(&status).as_ref().map(|reason| reason.code.as_str()) {
+        Some("FINDING_UNKNOWN") => ClientError::not_found("this finding"),
+        Some("DECOY_UNKNOWN") => ClientError::not_found("this decoy"),
+        Some("PAGE_TOKEN") => ClientError::WrongPageToken,
+        Some("ARGUMENT_INVALID" | "TOO_MANY_ALERT_SETTINGS") => ClientError::Invalid {
+            what: coffer_model::text::one_line(status.message()).into_owned(),
+        },
+        _ => ClientError::of_status(&status),
+    }
+}

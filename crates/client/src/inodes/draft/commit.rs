@@ -1,0 +1,237 @@
+//! Turns a draft into one op. After a conflict, the op is signed again on the draft's own base: the last commit wins whole, and
+//! bytes from two machines are never mixed.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use coffer_crypto::content::{INLINE_BYTES_MAX, VersionInfo};
+use coffer_crypto::keys::ChildSecret;
+use coffer_crypto::plaintext::Plaintext;
+use coffer_crypto::random::write_id;
+use coffer_model::chunk::ChunkClass;
+use coffer_model::hash::payload_hash;
+use coffer_model::manifest::Slot;
+use coffer_model::object::{EntryKey, HeadLeaf, Leaf, LeafHash, Object};
+use coffer_model::op::{self, Change, HeadChange, Op, Rejection};
+
+use super::changed::ChangedSlots;
+use super::identity::State;
+use super::{Base, Draft, no_attributes};
+use crate::chunk::manifest::Manifest;
+use crate::file::lease::Promise;
+use crate::file::upload::Seal;
+use crate::inodes::attributes::{AttrChange, version_tag};
+use crate::inodes::lookup::last_name;
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::inode::{
+    FIRST_KEY, Keys, Wrapped, open_attributes, seal_attributes, seal_entry, seal_version_info,
+};
+use crate::types::error::ClientError;
+
+/// A version whose chunks are stored.
+struct NewVersion {
+    head: HeadChange,
+    payload: Vec<u8>,
+    changes: Vec<(u64, Slot)>,
+}
+
+impl Draft {
+    /// Stores all changes as one version. After an error the changes are still there, and may or may not have been stored.
+    pub async fn commit(&mut self) -> Result<(), ClientError> {
+        if !self.is_dirty() {
+            return Ok(());
+        }
+        let session = self.session.clone();
+        let revision = session.begin_change();
+        let mut attempts = session.attempts(self.file.path.to_string());
+        let (head, is_overwrite) = loop {
+            self.prepare().await?;
+            // A change of attributes alone must not bring back the content that it was made on.
+            if let Some(found) =
+                self.file.found().filter(|_| !self.is_written && !self.is_pinned).cloned()
+            {
+                self.rebase_content(&found)?;
+            }
+            let version = if self.is_modified { Some(self.new_version().await?) } else { None };
+            let head = version.as_ref().map(|version| version.head.change.clone());
+            let op = self.op(version)?;
+            // Whatever the outcome, the file has to be looked up before it is changed again.
+            self.file.verified = None;
+            match session.metadata.changes()?.apply(op).await? {
+                Ok(_) => break (head, !self.is_new()),
+                Err(rejection) => {
+                    if rejection == Rejection::ReceiptsExpired {
+                        self.renew_receipts().await?;
+                    }
+                    session.retry(&mut attempts, rejection, &self.file.path).await?;
+                }
+            }
+        };
+        drop(attempts);
+        (self.file.state, self.attr_change) = (State::Outdated, AttrChange::default());
+        let Some(Change { key, expected, leaf }) = head else { return Ok(()) };
+        let replaced = expected.as_ref().map_or(0, version_tag);
+        self.file.had_conflict |= self.version_tag != 0 && replaced != self.version_tag;
+        (self.base, self.class) = (Base::Committed(leaf.version), leaf.class);
+        let hash = LeafHash::of(
+            &session.connection().cluster,
+            &Object::Head(key),
+            expected,
+            &Leaf::Head(leaf),
+        );
+        (self.version_tag, self.base_length, self.kept) =
+            (version_tag(&hash), self.length, self.length);
+        self.slots = ChangedSlots::new(&self.budget, self.file.vault.inode());
+        (self.is_modified, self.is_written) = (false, false);
+        self.file.rotate_if_exposed(&session).await?;
+        // If this fails, the content stays in the conflict copy.
+        Box::pin(self.file.displace(&session)).await?;
+        let random_after = std::mem::take(&mut self.is_random).then_some(revision);
+        session.bursts().wrote(
+            &self.file.path.exact(),
+            self.file.parent.inode,
+            random_after,
+            is_overwrite,
+        );
+        session.check_for_ransomware(false).await;
+        Ok(())
+    }
+
+    /// Starts uploading the pending slots under the current key.
+    pub(super) async fn upload(&mut self, except: Option<u64>) -> Result<(), ClientError> {
+        self.prepare().await?;
+        let seal = Arc::new(Seal {
+            cluster: self.session.connection().cluster,
+            inode: self.file.inode,
+            key: Arc::clone(&self.file.keys),
+            write: write_id(),
+            class: self.class,
+            vault: Arc::clone(&self.file.vault),
+        });
+        self.slots.upload(&self.session, &seal, except).await
+    }
+
+    async fn prepare(&mut self) -> Result<(), ClientError> {
+        self.file.prepare(&self.session).await?;
+        if self.file.may_exist() {
+            self.slots.collect(&self.session, true).await?;
+            if self.file.reseed_if_exposed(!self.slots.has_evicted()) {
+                self.slots.requeue(|_| true);
+            }
+        }
+        Ok(())
+    }
+
+    async fn renew_receipts(&mut self) -> Result<(), ClientError> {
+        let changes: Vec<_> =
+            self.slots.stored().iter().map(|(slot, content)| (*slot, *content)).collect();
+        if self.session.renew(&mut self.slots.promise, &changes, 0).await? {
+            return Ok(());
+        }
+        if self.slots.has_evicted() {
+            let detail = format!("the uncommitted chunks of {} have expired", self.file.path);
+            return Err(ClientError::Refused { detail });
+        }
+        self.slots.requeue(|_| true);
+        self.slots.promise = Promise::of(self.file.vault.inode());
+        Ok(())
+    }
+
+    /// Uploads until every changed slot is stored, under the current key if its plaintext is still held.
+    async fn store_slots(&mut self) -> Result<(), ClientError> {
+        loop {
+            self.upload(None).await?;
+            self.slots.collect(&self.session, true).await?;
+            let current = self.file.keys.generation();
+            self.slots
+                .requeue(|slot| matches!(slot, Slot::Chunk(chunk) if chunk.generation < current));
+            if self.slots.pending() == 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn new_version(&mut self) -> Result<NewVersion, ClientError> {
+        let (mut base, mut manifest, mut changes) =
+            (op::Base::Empty, Manifest::default(), Vec::new());
+        let (mut inline, mut class, mut receipts_until) = (None, ChunkClass::Large, None);
+        if self.length <= INLINE_BYTES_MAX as u64 {
+            inline = Some(Plaintext::from(self.read_held(0, self.length).await?));
+        } else {
+            self.store_slots().await?;
+            let mut slots = self.slots.stored().clone();
+            for slot in self.superseded(self.length) {
+                slots.entry(slot).or_insert(Slot::Hole);
+            }
+            let (session, length) = (self.session.clone(), self.length);
+            if self.kept > 0
+                && let Some(content) = self.open_base().await?.filter(|it| it.inline.is_none())
+            {
+                let numbers: BTreeSet<u64> = slots.keys().copied().collect();
+                manifest = session.manifest_for(content, length, &numbers).await?;
+                base = op::Base::Version(content.head.version);
+            }
+            changes = Vec::from_iter(slots);
+            (class, receipts_until) = (self.class, self.slots.promise.until());
+            manifest.change(length.div_ceil(class.bytes()), &changes)?;
+        }
+        let (file, write) = (&self.file, write_id());
+        let info = VersionInfo { length: self.length, mtime_ns: self.mtime_ns, inline };
+        let (cluster, padding) = (&self.session.connection().cluster, file.vault.padding());
+        let payload =
+            seal_version_info(cluster, file.inode, write, file.keys.latest(), &info, padding)?;
+        let current = file.found().and_then(|found| found.head.as_ref());
+        let leaf = HeadLeaf {
+            version: current.map_or(0, |head| head.leaf.version) + 1,
+            write,
+            generation: file.keys.generation(),
+            class,
+            slots: manifest.slots,
+            root: manifest.root,
+            payload: payload_hash(&payload),
+            restored: 0,
+        };
+        let change = Change { key: file.inode, expected: current.map(|head| head.hash), leaf };
+        Ok(NewVersion { head: HeadChange { change, base, receipts_until }, payload, changes })
+    }
+
+    fn op(&mut self, version: Option<NewVersion>) -> Result<PlannedOp, ClientError> {
+        let (cluster, file) = (&self.session.connection().cluster, &mut self.file);
+        let (inode, keys) = (file.inode, Keys::File(&file.keys));
+        let mut expected = None;
+        if let State::Stored(found) = &file.state {
+            let current = found.attrs.as_ref().ok_or_else(no_attributes)?;
+            self.attrs =
+                self.attr_change.applied_to(&open_attributes(cluster, inode, keys, current)?)?;
+            expected = Some(current.hash);
+        }
+        let (leaf, sealed_attrs) =
+            seal_attributes(cluster, inode, keys, &self.attrs, file.vault.padding());
+        let attrs = Change { key: inode, expected, leaf };
+        let Some(NewVersion { head, payload, changes }) = version else {
+            return Ok(PlannedOp::within(&file.vault, Op::SetAttrs { attrs }, vec![sealed_attrs]));
+        };
+        let (op, blobs) = match &mut file.state {
+            State::New(new) => {
+                let (name, secret) =
+                    (last_name(&file.path)?, ChildSecret::File(new.seed.file_key_for(&new.write)));
+                let wrapped = Wrapped::Key(FIRST_KEY, &secret);
+                let (leaf, sealed_name) =
+                    seal_entry(cluster, &file.parent, name, (inode, file.kind), &wrapped, 0);
+                let key = EntryKey {
+                    directory: file.parent.inode,
+                    tag: file.parent.secret.name_tag(name),
+                };
+                new.sent_under = Some(file.parent.generation);
+                let entry = Change { key, expected: new.tombstone, leaf };
+                (
+                    Op::Create { entry, attrs, head: Some(head) },
+                    vec![payload, sealed_attrs, sealed_name],
+                )
+            }
+            _ if self.attr_change.is_empty() => (Op::Commit { head, attrs: None }, vec![payload]),
+            _ => (Op::Commit { head, attrs: Some(attrs) }, vec![payload, sealed_attrs]),
+        };
+        Ok(PlannedOp::within(&file.vault, op, blobs).with_slots(changes))
+    }
+}

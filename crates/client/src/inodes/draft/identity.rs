@@ -1,0 +1,333 @@
+//! Which file a draft belongs to. It follows the file through renames and key rotations, and never takes another file at the same
+//! path for it.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use coffer_crypto::keys::DirectorySecret;
+use coffer_crypto::random::write_id;
+use coffer_model::id::{InodeId, WriteId};
+use coffer_model::name::{FileName, NAME_BYTES_MAX, RemotePath};
+use coffer_model::object::{Kind, LeafHash};
+
+use crate::inodes::lookup::{Vacancy, last_name};
+use crate::metadata::inode::{
+    Directory, FileKeys, Found, Keys, Located, Secret, attrs_and_head, join,
+};
+use crate::metadata::verify::Vault;
+use crate::namespace::relink::Target;
+use crate::session::Session;
+use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
+use crate::types::options::Guards;
+
+/// How often a file is traced while it keeps moving.
+const TRACE_ATTEMPTS: u32 = 8;
+
+pub(super) struct Identity {
+    pub(super) path: RemotePath,
+    pub(super) inode: InodeId,
+    pub(super) kind: Kind,
+    pub(super) keys: Arc<FileKeys>,
+    pub(super) vault: Arc<Vault>,
+    pub(super) parent: Arc<Directory>,
+    pub(super) state: State,
+    /// When the keys were last verified; none if they are in doubt.
+    pub(super) verified: Option<Instant>,
+    /// The path that the file is to take over from another new file, once it is stored.
+    displaces: Option<RemotePath>,
+    pub(super) had_conflict: bool,
+    /// Whether a revoked user could get its key from a rejected op.
+    is_key_exposed: bool,
+}
+
+pub(super) enum State {
+    New(Box<NewFile>),
+    Stored(Box<Found>),
+    /// It has been committed since it was last looked up.
+    Outdated,
+}
+
+/// The key and ID of a new file derive from a random seed instead of the directory's key, so that its chunks stay valid when
+/// that key is rotated.
+pub(super) struct NewFile {
+    pub(super) seed: DirectorySecret,
+    pub(super) write: WriteId,
+    pub(super) tombstone: Option<LeafHash>,
+    is_exclusive: bool,
+    /// The generation of the directory's key with which the file's key has been sent to a server.
+    pub(super) sent_under: Option<u32>,
+}
+
+impl Identity {
+    pub(super) fn new(
+        vacancy: Vacancy,
+        kind: Kind,
+        is_exclusive: bool,
+    ) -> Result<Self, ClientError> {
+        let Vacancy { path, parent, tombstone, verified } = vacancy;
+        last_name(&path)?;
+        let (seed, write) = (DirectorySecret::generate(), write_id());
+        let tombstone = tombstone.map(|found| found.hash);
+        Ok(Self {
+            path,
+            inode: seed.inode_for(&write),
+            kind,
+            keys: Arc::new(FileKeys::new(seed.file_key_for(&write))),
+            vault: Arc::clone(&parent.vault),
+            parent,
+            state: State::New(Box::new(NewFile {
+                seed,
+                write,
+                tombstone,
+                is_exclusive,
+                sent_under: None,
+            })),
+            verified: Some(verified),
+            displaces: None,
+            had_conflict: false,
+            is_key_exposed: false,
+        })
+    }
+
+    pub(super) fn stored(
+        path: RemotePath,
+        parent: Arc<Directory>,
+        found: &Found,
+        verified: Instant,
+    ) -> Result<Self, ClientError> {
+        found.secret.keys()?;
+        let keys = found
+            .file_keys()
+            .ok_or_else(|| ClientError::IsADirectory { what: path.to_string() })?;
+        Ok(Self {
+            path,
+            inode: found.inode(),
+            kind: found.kind(),
+            keys: Arc::clone(keys),
+            vault: Arc::clone(&found.vault),
+            parent,
+            state: State::Stored(Box::new(found.clone())),
+            verified: Some(verified),
+            displaces: None,
+            had_conflict: false,
+            is_key_exposed: false,
+        })
+    }
+
+    pub(super) fn is_new(&self) -> bool {
+        matches!(self.state, State::New(_))
+    }
+
+    pub(super) fn may_exist(&self) -> bool {
+        matches!(&self.state, State::New(new) if new.sent_under.is_some())
+    }
+
+    pub(super) fn found(&self) -> Option<&Found> {
+        match &self.state {
+            State::Stored(found) => Some(found),
+            State::New(_) | State::Outdated => None,
+        }
+    }
+
+    /// Makes sure that the file has a name and current keys, so that it may be encrypted and committed.
+    pub(super) async fn prepare(&mut self, session: &Session) -> Result<(), ClientError> {
+        let is_fresh = self.verified.is_some_and(|at| session.are_keys_fresh(at));
+        if is_fresh && !session.must_resolve(&self.parent, self.found()) {
+            return Ok(());
+        }
+        if !self.follow(session, true).await? {
+            Box::pin(self.restore(session)).await?;
+        }
+        if self.rotate_if_exposed(session).await? {
+            self.follow(session, true).await?;
+        }
+        Ok(())
+    }
+
+    /// Finds the file's current state, and returns whether it has a name. A new file is found through its directory.
+    pub(super) async fn follow(
+        &mut self,
+        session: &Session,
+        to_change: bool,
+    ) -> Result<bool, ClientError> {
+        self.verified = None;
+        for attempt in 0..TRACE_ATTEMPTS {
+            let verified = Instant::now();
+            let located = if to_change {
+                session.locate_to_change(&self.path, attrs_and_head()).await
+            } else {
+                session.locate(&self.path, attrs_and_head()).await
+            };
+            match located {
+                Ok(located) if self.adopt(session, &located, verified) => return Ok(true),
+                Ok(located) if self.is_new() && self.is_parent(session, &located.parent) => {
+                    if self.claim(located, verified)? {
+                        return Ok(true);
+                    }
+                    continue;
+                }
+                Err(error @ ClientError::Denied { .. }) if attempt > 0 => return Err(error),
+                Ok(_)
+                | Err(
+                    ClientError::NotFound { .. }
+                    | ClientError::NotADirectory { .. }
+                    | ClientError::IsADirectory { .. }
+                    | ClientError::Denied { .. },
+                ) => {}
+                Err(error) => return Err(error),
+            }
+            if !Box::pin(self.trace(session)).await? {
+                return Ok(false);
+            }
+        }
+        Err(ClientError::Conflict { what: self.path.to_string() })
+    }
+
+    /// Takes the state of an entry if it is this file. Any writer can sign an entry with any ID, so the keys must match too.
+    pub(super) fn adopt(
+        &mut self,
+        session: &Session,
+        located: &Located,
+        verified: Instant,
+    ) -> bool {
+        let cluster = &session.connection().cluster;
+        let is_same = |found: &&Found| {
+            found.inode() == self.inode
+                && found.secret.continues(Keys::File(&self.keys), cluster, self.inode)
+        };
+        let Some(found) = located.current().filter(is_same) else { return false };
+        self.take_state(&located.parent, found);
+        self.verified = Some(verified);
+        true
+    }
+
+    fn take_state(&mut self, parent: &Arc<Directory>, found: &Found) {
+        if let Some(keys) = found.file_keys() {
+            self.keys = Arc::clone(keys);
+        }
+        (self.vault, self.parent) = (Arc::clone(&found.vault), Arc::clone(parent));
+        self.state = State::Stored(Box::new(found.clone()));
+    }
+
+    fn is_parent(&self, session: &Session, directory: &Arc<Directory>) -> bool {
+        let (cluster, known) = (&session.connection().cluster, Keys::Directory(&self.parent));
+        directory.inode == self.parent.inode
+            && Secret::Directory(Arc::clone(directory)).continues(known, cluster, directory.inode)
+    }
+
+    /// Takes a name for a new file, and returns whether it is free. If not, the file is stored under another name first.
+    fn claim(&mut self, located: Located, verified: Instant) -> Result<bool, ClientError> {
+        let State::New(new) = &mut self.state else { return Ok(false) };
+        if let Some(other) = located.current() {
+            if new.is_exclusive || other.kind() != self.kind {
+                return Err(ClientError::Exists { what: self.path.to_string() });
+            }
+            self.had_conflict = true;
+            let beside = conflict_path(&self.path)?;
+            self.displaces.get_or_insert(std::mem::replace(&mut self.path, beside));
+            return Ok(false);
+        }
+        new.tombstone = located.found.map(|found| found.hash);
+        (self.vault, self.parent) = (Arc::clone(&located.parent.vault), located.parent);
+        self.verified = Some(verified);
+        Ok(true)
+    }
+
+    /// Asks where the file, or the directory of a new file, is now. Returns whether it is still in the tree.
+    async fn trace(&mut self, session: &Session) -> Result<bool, ClientError> {
+        let (inode, keys) = match self.state {
+            State::New(_) => (self.parent.inode, Keys::Directory(&self.parent)),
+            State::Stored(_) | State::Outdated => (self.inode, Keys::File(&self.keys)),
+        };
+        let traced = session.metadata.retrace(inode, &self.vault, Some(keys)).await?;
+        traced.secret.keys()?;
+        if traced.is_live {
+            self.path = if self.is_new() {
+                join(&traced.path, last_name(&self.path)?)?
+            } else {
+                traced.path
+            };
+        } else if let Some((parent, found)) = traced.entry.filter(|_| !self.is_new()) {
+            self.take_state(&parent, &found);
+            self.path = traced.path;
+        }
+        Ok(traced.is_live)
+    }
+
+    /// Brings a file that another machine removed or replaced back from the trash, as a conflict copy. That would also restore an
+    /// access list of its own, so such a file stays removed.
+    async fn restore(&mut self, session: &Session) -> Result<(), ClientError> {
+        let gone = ClientError::not_found(&self.path);
+        let Some(found) = self.found().filter(|found| !found.entry.is_vault_root()) else {
+            return Err(gone);
+        };
+        let source = session.metadata.current(&self.parent, found).await?;
+        let path = conflict_path(&self.path)?;
+        let located = session.locate_to_link(&path, attrs_and_head()).await?;
+        if located.current().is_some() || !self.is_parent(session, &located.parent) {
+            return Err(gone);
+        }
+        let linked =
+            session.link(&source, Target { path: &path, located: &located }, Vec::new()).await?;
+        linked.map_err(|rejection| ClientError::rejected(rejection, &path.to_string()))?;
+        (self.path, self.had_conflict) = (path, true);
+        if self.follow(session, true).await? { Ok(()) } else { Err(gone) }
+    }
+
+    /// Rotates the key of a stored file that could not be given another one before it was created. Returns whether it did.
+    pub(super) async fn rotate_if_exposed(
+        &mut self,
+        session: &Session,
+    ) -> Result<bool, ClientError> {
+        if !self.is_key_exposed || self.is_new() {
+            return Ok(false);
+        }
+        Box::pin(session.rotate_one(&self.path)).await?;
+        self.is_key_exposed = false;
+        Ok(true)
+    }
+
+    /// Gives a new file another key and ID if its key was sent under a directory key that has since been rotated: a revoked user
+    /// could get it from a server. Returns whether it did. A file that cannot be encrypted again keeps its key until it is stored.
+    pub(super) fn reseed_if_exposed(&mut self, can_encrypt_again: bool) -> bool {
+        let State::New(new) = &mut self.state else { return false };
+        self.is_key_exposed |=
+            new.sent_under.is_some_and(|generation| generation != self.parent.generation);
+        if !self.is_key_exposed || !can_encrypt_again {
+            return false;
+        }
+        (new.sent_under, self.is_key_exposed) = (None, false);
+        new.seed = DirectorySecret::generate();
+        self.inode = new.seed.inode_for(&new.write);
+        self.keys = Arc::new(FileKeys::new(new.seed.file_key_for(&new.write)));
+        true
+    }
+
+    /// Moves a file that lost the race for its name over the winner, unless that would drop the winner's access list.
+    pub(super) async fn displace(&mut self, session: &Session) -> Result<(), ClientError> {
+        let Some(path) = self.displaces.take() else { return Ok(()) };
+        let located = session.locate(&path, attrs_and_head()).await?;
+        let winner = located.current();
+        if self.is_parent(session, &located.parent)
+            && winner.is_none_or(|it| !it.entry.is_vault_root())
+        {
+            let guards =
+                Guards { source: None, target: Some(winner.map(Found::etag).unwrap_or_default()) };
+            session.rename_if(&self.path, &path, &guards).await?;
+            self.path = path;
+        }
+        Ok(())
+    }
+}
+
+/// `NAME.conflict-TIME`, with the time in milliseconds since the Unix epoch.
+fn conflict_path(path: &RemotePath) -> Result<RemotePath, ClientError> {
+    let (directory, name) =
+        path.split().ok_or_else(|| ClientError::IsAHome { what: path.to_string() })?;
+    let (name, suffix) = (name.as_str(), format!(".conflict-{}", own_ms()));
+    let name =
+        format!("{}{suffix}", &name[..name.floor_char_boundary(NAME_BYTES_MAX - suffix.len())]);
+    let parsed: FileName = name.parse().map_err(|why| ClientError::invalid_name(name, why))?;
+    join(&directory, &parsed)
+}

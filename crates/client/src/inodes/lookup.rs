@@ -1,0 +1,164 @@
+//! Looks up one path with all its attributes, and creates directories where a lookup found nothing.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coffer_crypto::content::Attrs;
+use coffer_model::id::InodeId;
+use coffer_model::name::{FileName, RemotePath};
+use coffer_model::object::Kind;
+
+use crate::inodes::attributes::{InodeInfo, UserXattrs, user_xattrs, version_tag};
+use crate::metadata::inode::{
+    Directory, Found, Keys, Located, attrs_and_head, join, open_attributes, open_version_info,
+};
+use crate::namespace::resolve::{Place, all_of_a_small_file};
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Nothing is encrypted with keys that were verified longer ago than this, because a revocation may have replaced them.
+const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
+/// The mode of `/`, and of the directories that only lead to a share.
+const VIRTUAL_MODE: u32 = 0o555;
+
+/// An entry's summary, its attributes if the user can open them, and a link's target.
+type Described = (InodeInfo, Option<Attrs>, Option<Vec<u8>>);
+
+/// The verified result of a lookup.
+pub struct Lookup {
+    /// None if the directory exists, but has no such name.
+    pub info: Option<InodeInfo>,
+    /// The extended attributes.
+    pub xattrs: UserXattrs,
+    /// The target of a symbolic link.
+    pub target: Option<Vec<u8>>,
+    pub(crate) path: RemotePath,
+    pub(crate) located: Option<Located>,
+    pub(crate) verified: Instant,
+}
+
+impl Lookup {
+    /// The directory that contains the name, if the user can open it.
+    pub fn parent(&self) -> Option<InodeId> {
+        let parent = &self.located.as_ref()?.parent;
+        (!parent.is_out_of_reach()).then_some(parent.inode)
+    }
+
+    /// The free name, if nothing was found.
+    pub fn vacancy(self) -> Option<Vacancy> {
+        let Located { parent, found, .. } = self.located.filter(|_| self.info.is_none())?;
+        Some(Vacancy { path: self.path, parent, tombstone: found, verified: self.verified })
+    }
+}
+
+/// A name that is presumed to be free, with the keys of its directory. Creating something there takes no further lookup.
+#[derive(Clone)]
+pub struct Vacancy {
+    pub(crate) path: RemotePath,
+    pub(crate) parent: Arc<Directory>,
+    pub(crate) tombstone: Option<Found>,
+    pub(crate) verified: Instant,
+}
+
+impl Vacancy {
+    /// A name in the same directory; none if the keys are due to be verified again.
+    pub fn at(&self, path: RemotePath) -> Option<Self> {
+        (self.verified.elapsed() < KEYS_AGE_MAX / 2).then(|| self.at_any_age(path))
+    }
+
+    /// The same without that limit. Old keys are verified again before they are used.
+    pub fn at_any_age(&self, path: RemotePath) -> Self {
+        let tombstone = self.tombstone.clone().filter(|it| path.names().last() == Some(&it.name));
+        Self { path, parent: Arc::clone(&self.parent), tombstone, verified: self.verified }
+    }
+}
+
+pub(crate) fn last_name(path: &RemotePath) -> Result<&FileName, ClientError> {
+    path.names().last().ok_or_else(|| ClientError::IsAHome { what: path.to_string() })
+}
+
+impl Session {
+    pub(crate) fn are_keys_fresh(&self, verified: Instant) -> bool {
+        verified.elapsed() < KEYS_AGE_MAX && !self.has_moved_since(verified)
+    }
+
+    /// Looks up a path whose directory must exist. With `to_read`, the response includes a ticket for the first chunks.
+    pub async fn lookup(&self, path: &RemotePath, to_read: bool) -> Result<Lookup, ClientError> {
+        let (verified, xattrs) = (Instant::now(), UserXattrs::new());
+        let mut lookup = Lookup {
+            info: None,
+            xattrs,
+            target: None,
+            path: path.clone(),
+            located: None,
+            verified,
+        };
+        let cluster = &self.connection().cluster;
+        match self
+            .place(path, if to_read { all_of_a_small_file() } else { attrs_and_head() })
+            .await?
+        {
+            Place::Top | Place::Way(_) => {
+                lookup.info = Some(InodeInfo::bare(None, Kind::Directory, VIRTUAL_MODE));
+            }
+            Place::Home(root) => {
+                let attrs = self.metadata.attrs_of(root.inode, &root.vault).await?;
+                let attrs = open_attributes(cluster, root.inode, Keys::Directory(&root), &attrs)?;
+                lookup.info = Some(InodeInfo::of(root.inode, Kind::Directory, &attrs));
+                lookup.xattrs = user_xattrs(&attrs.xattrs);
+            }
+            Place::Name(located) => {
+                if let Some(found) = located.current() {
+                    let (info, attrs, target) = self.inode_info(found)?;
+                    let xattrs = attrs.map(|attrs| user_xattrs(&attrs.xattrs)).unwrap_or_default();
+                    (lookup.info, lookup.xattrs, lookup.target) = (Some(info), xattrs, target);
+                }
+                lookup.located = Some(*located);
+            }
+        }
+        Ok(lookup)
+    }
+
+    pub(crate) fn inode_info(&self, found: &Found) -> Result<Described, ClientError> {
+        let (cluster, id, kind) = (&self.connection().cluster, found.inode(), found.kind());
+        let (mut info, mut opened) = (InodeInfo::bare(Some(id), kind, 0), None);
+        if let Some(attrs) = &found.attrs {
+            let attrs = open_attributes(cluster, id, found.secret.keys()?, attrs)?;
+            (info, opened) = (InodeInfo::of(id, kind, &attrs), Some(attrs));
+        }
+        info.has_access_list = found.entry.is_vault_root();
+        let mut target = None;
+        if let (Some(keys), Some(head)) = (found.file_keys(), &found.head) {
+            let version = open_version_info(cluster, id, keys, head)?;
+            (info.length, info.version_tag) = (version.length, version_tag(&head.hash));
+            match kind {
+                Kind::Symlink => target = version.inline.map(|target| target.to_vec()),
+                _ => info.mtime_ns = version.mtime_ns,
+            }
+        }
+        Ok((info, opened, target))
+    }
+
+    /// Creates a directory. Returns its attributes, and a vacancy inside it.
+    pub async fn create_directory(
+        &self,
+        vacancy: Vacancy,
+        mode: u32,
+        mtime_ns: i64,
+    ) -> Result<(InodeInfo, Option<Vacancy>), ClientError> {
+        let Vacancy { path, parent, tombstone, verified } = vacancy;
+        let name = last_name(&path)?.clone();
+        let located = if self.must_resolve(&parent, None) || !self.are_keys_fresh(verified) {
+            self.locate_to_link(&path, attrs_and_head()).await?
+        } else {
+            Located { parent, name: name.clone(), found: tombstone }
+        };
+        // The cluster accepts the directory only if its keys are current.
+        let verified = Instant::now();
+        let parent = self.make_directory(located, &path, false, (mode, mtime_ns)).await?;
+        let info =
+            InodeInfo { mtime_ns, ..InodeInfo::bare(Some(parent.inode), Kind::Directory, mode) };
+        let inside = join(&path, &name).ok();
+        Ok((info, inside.map(|path| Vacancy { path, parent, tombstone: None, verified })))
+    }
+}

@@ -1,0 +1,91 @@
+//! The keys that this user trusts for other users.
+
+use coffer_model::name::UserName;
+use coffer_model::signing::PublicKey;
+
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+impl Session {
+    /// The public key pinned for a user: the first one seen, or a successor that it has signed.
+    pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
+        // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
+        match self.metadata.meet(name).await {
+            Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
+                let known = self.metadata.people().identity(name);
+                known.ok_or_else(|| ClientError::not_found(format!("the user {name}")))
+            }
+            met => met.map(|met| met.identity),
+        }
+    }
+
+    /// The key that the cluster reports for a user, and the pinned key if the two conflict.
+    pub async fn reported_key(
+        &self,
+        name: &UserName,
+    ) -> Result<(PublicKey, Option<PublicKey>), ClientError> {
+        match self.metadata.meet(name).await {
+            Err(error @ ClientError::KeyChanged { .. }) => {
+                let (_, reported) = self.connection().unpinned(name).await?;
+                let pinned = self.metadata.people().identity(name).filter(|it| *it != reported);
+                Ok((reported, Some(pinned.ok_or(error)?)))
+            }
+            met => Ok((met?.identity, None)),
+        }
+    }
+
+    /// Pins the key that the cluster reports for a user, even if it differs from the pinned one. If it is not the `confirmed`
+    /// one, the previous pin stays.
+    pub async fn accept_key(
+        &self,
+        name: &UserName,
+        confirmed: Option<&PublicKey>,
+    ) -> Result<PublicKey, ClientError> {
+        if name == self.name() {
+            return Err(ClientError::Invalid {
+                what: "your own key is not in question".to_owned(),
+            });
+        }
+        let (id, key) = self.connection().unpinned(name).await?;
+        if confirmed.is_some_and(|confirmed| *confirmed != key) {
+            return Err(ClientError::KeyChanged { name: name.to_string() });
+        }
+        self.metadata.people().accept(name, (id, key))?;
+        self.metadata.meet(name).await.map(|met| met.identity)
+    }
+
+    /// Whether this user's keys are in gateway custody.
+    pub async fn is_in_gateway_custody(&self) -> Result<bool, ClientError> {
+        Ok(self.metadata.meet(self.name()).await?.at_gateway)
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use coffer_model::id::PrincipalId;
+
+    use super::*;
+    use crate::local::state_dir::StateDir;
+    use crate::testing::FakeCluster;
+
+    /// Two sessions stand for a console and the command line on one machine.
+    #[tokio::test]
+    async fn processes_share_their_pins_and_a_changed_key_needs_its_fingerprint() {
+        let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
+        let (ada, bob) = (cluster.register("ada").await, cluster.register("bob").await);
+        let (eve, state) = (cluster.register("eve").await, StateDir::at(dir.path()));
+        let (console, cli) = (cluster.login(&ada, &state).await, cluster.login(&ada, &state).await);
+        let (first, second) = (PublicKey::from_bytes([7; 32]), bob.leaf.identity);
+        cli.metadata.people().accept(&bob.name, (PrincipalId::from_bytes([7; 16]), first)).unwrap();
+        console.fingerprint(&eve.name).await.unwrap();
+        for session in [&console, &cluster.login(&ada, &state).await] {
+            assert_eq!(session.reported_key(&bob.name).await.unwrap(), (second, Some(first)));
+        }
+        let wrong = console.accept_key(&bob.name, Some(&eve.leaf.identity)).await;
+        assert!(matches!(wrong, Err(ClientError::KeyChanged { .. })));
+        assert!(matches!(cli.fingerprint(&bob.name).await, Err(ClientError::KeyChanged { .. })));
+        console.accept_key(&bob.name, Some(&second)).await.unwrap();
+        assert_eq!(cli.reported_key(&bob.name).await.unwrap(), (second, None));
+    }
+}

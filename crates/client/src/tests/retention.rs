@@ -1,0 +1,143 @@
+//! What users see before and after a purge.
+
+use std::time::Duration;
+
+use coffer_model::retention::{HOLD_MS, PurgeParts};
+
+use super::*;
+use crate::testing::TestUser;
+use crate::{GroupChange, HistoryBytes, Moment, SetBackMode, Which};
+
+const ALL: PurgeParts = PurgeParts::selected(true, true);
+
+async fn login(cluster: &Arc<FakeCluster>, user: &TestUser) -> Session {
+    cluster.login(user, &StateDir::nowhere()).await
+}
+
+async fn put(session: &Session, to: &str, content: &[u8]) {
+    session.put_bytes(content, &path(to), &PutOptions::standard()).await.unwrap();
+}
+
+async fn size(session: &Session, of: &str) -> HistoryBytes {
+    session.history_size(&path(of), Duration::MAX).await.unwrap().total
+}
+
+/// Proves S73 of docs/semantics.md.
+#[tokio::test]
+async fn a_purge_frees_what_it_announced_and_a_purged_time_is_never_shown_as_another() {
+    let cluster = FakeCluster::start();
+    let user = cluster.register("ada").await;
+    let ada = login(&cluster, &user).await;
+    ada.mkdir(&path("/ada/docs/old"), true).await.unwrap();
+    let mut content = noise(3 << 20, 1);
+    for name in ["file", "moved", "old/below"] {
+        put(&ada, &format!("/ada/docs/{name}"), &content).await;
+    }
+    let then = ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at();
+    ada.rename(&path("/ada/docs/moved"), &path("/ada/docs/here")).await.unwrap();
+    put(&ada, "/ada/docs/here", b"later").await;
+    content[0] ^= 1;
+    put(&ada, "/ada/docs/file", &content).await;
+    ada.remove(&path("/ada/docs/old"), true).await.unwrap();
+    let (HistoryBytes { versions, trash }, used) =
+        (size(&ada, "/ada").await, ada.usage().await.unwrap().used_bytes);
+    assert_eq!((versions >> 20, trash >> 20), (4, 3), "the unchanged chunks of `file` are current");
+    ada.request_purge(&user.unlock(), &path("/ada/docs"), ALL).await.unwrap();
+
+    cluster.pass(HOLD_MS);
+    cluster.remove_history();
+    let ada = login(&cluster, &user).await;
+    assert_eq!(size(&ada, "/ada").await, HistoryBytes::default());
+    assert_eq!(ada.usage().await.unwrap().used_bytes, used - versions - trash);
+    let file = path("/ada/docs/file");
+    let listed = ada.versions(&file).await.unwrap();
+    assert_eq!(listed.iter().map(|it| it.version).collect::<Vec<_>>(), [2]);
+    assert!(matches!(ada.restore_version(&file, 1).await, Err(ClientError::NotFound { .. })));
+    assert!(matches!(
+        ada.restore(&file, Which::Revision(then), &file).await,
+        Err(ClientError::Purged)
+    ));
+    assert!(matches!(ada.undelete(&path("/ada/docs/moved")).await, Err(ClientError::Purged)));
+    let past = ada.as_of(Moment::Revision(then)).await.unwrap().tolerant();
+    assert!(matches!(past.stat(&file).await, Err(ClientError::Purged)));
+    assert!(past.list(&path("/ada/docs"), false).await.unwrap().is_empty());
+    assert!(matches!(past.skipped()[..], [ClientError::Purged]));
+    let (home, moment) = (path("/ada"), Moment::Revision(then));
+    let report =
+        ada.restore_tree(&home, moment, SetBackMode::Apply, Arc::new(Silent)).await.unwrap();
+    assert!(
+        report.deleted == 0 && matches!(report.failures[0].1, ClientError::Purged),
+        "{report:?}"
+    );
+    assert!(ada.read_range(&file, None, 0, u64::MAX).await.unwrap() == content);
+}
+
+#[tokio::test]
+async fn a_groups_members_see_a_purge_and_any_admin_cancels_it_after_a_rename() {
+    let cluster = FakeCluster::start();
+    let users = [
+        cluster.register("ada").await,
+        cluster.register("bob").await,
+        cluster.register("cy").await,
+    ];
+    let [ada, bob, cy] = [
+        login(&cluster, &users[0]).await,
+        login(&cluster, &users[1]).await,
+        login(&cluster, &users[2]).await,
+    ];
+    let team = "team".parse().unwrap();
+    ada.create_group(&team, None).await.unwrap();
+    for (user, is_admin) in [("bob", true), ("cy", false)] {
+        ada.change_group(&team, &GroupChange::Add { user: user.parse().unwrap(), is_admin })
+            .await
+            .unwrap();
+    }
+    ada.mkdir(&path("/team/docs"), false).await.unwrap();
+    put(&ada, "/team/docs/gone", b"1").await;
+    ada.remove(&path("/team/docs/gone"), false).await.unwrap();
+    let denied = cy.request_purge(&users[2].unlock(), &path("/team/docs"), ALL).await;
+    assert!(matches!(denied, Err(ClientError::Denied { .. })));
+    let missing = ada.request_purge(&users[0].unlock(), &path("/team/docs/typo"), ALL).await;
+    assert!(matches!(missing, Err(ClientError::NotFound { .. })));
+    ada.request_purge(&users[0].unlock(), &path("/team/docs/gone"), ALL).await.unwrap();
+    ada.set_retention(&users[0].unlock(), &path("/team/docs"), "daily:1y".parse().ok())
+        .await
+        .unwrap();
+    cy.rename(&path("/team/docs"), &path("/team/new")).await.unwrap();
+
+    let listed = cy.retention(&team).await.unwrap();
+    assert_eq!(
+        (&listed.rules[0].path, &listed.purges[0].path),
+        (&path("/team/new"), &path("/team/new/gone"))
+    );
+    assert!(matches!(cy.cancel_purges(&path("/team")).await, Err(ClientError::Denied { .. })));
+    assert_eq!(bob.cancel_purges(&path("/team")).await.unwrap(), listed.purges);
+    cluster.pass(HOLD_MS);
+    cluster.remove_history();
+    login(&cluster, &users[2]).await.undelete(&path("/team/new/gone")).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_rollback_keeps_a_file_whose_predecessor_was_purged() {
+    let cluster = FakeCluster::start();
+    let user = cluster.register("ada").await;
+    let (ada, home, file) = (login(&cluster, &user).await, path("/ada"), path("/ada/file"));
+    let now = async |ada: &Session| {
+        Moment::Revision(ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().metadata.at())
+    };
+    put(&ada, "/ada/file", b"first").await;
+    let with_first = now(&ada).await;
+    ada.remove(&file, false).await.unwrap();
+    let empty = now(&ada).await;
+    put(&ada, "/ada/file", b"second").await;
+    ada.request_purge(&user.unlock(), &home, ALL).await.unwrap();
+    cluster.pass(HOLD_MS);
+    cluster.remove_history();
+    let ada = login(&cluster, &user).await;
+    // The directory is reported as incomplete, and the file as kept.
+    for (moment, failed_and_deleted) in [(with_first, (2, 0)), (empty, (0, 1))] {
+        let report =
+            ada.restore_tree(&home, moment, SetBackMode::Apply, Arc::new(Silent)).await.unwrap();
+        assert_eq!((report.failed, report.deleted), failed_and_deleted);
+    }
+}
