@@ -1,0 +1,91 @@
+//! Why mounting or a file operation failed.
+
+use std::io;
+use std::path::PathBuf;
+
+use coffer_client::ClientError;
+use coffer_model::name::NameError;
+use coffer_model::text::one_line;
+use fuser::Errno;
+
+/// Why a directory could not be mounted, or was not unmounted cleanly.
+#[derive(Debug, thiserror::Error)]
+pub enum MountError {
+    /// The remote directory cannot be opened.
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    /// The local directory cannot be used.
+    #[error("cannot mount at {}: {why}", one_line(&dir.to_string_lossy()))]
+    MountPoint {
+        /// The directory.
+        dir: PathBuf,
+        /// The cause and its fix.
+        why: String,
+    },
+    /// The connection to the kernel failed.
+    #[error("the FUSE session failed")]
+    Fuse(#[source] io::Error),
+    /// Changes were lost at the end.
+    #[error("the latest changes to these files were not stored: {}", files.join(", "))]
+    Unstored {
+        /// Their remote paths.
+        files: Vec<String>,
+    },
+}
+
+/// The failure of one file operation.
+#[derive(Debug, Clone)]
+pub(crate) enum Error {
+    Errno(Errno),
+    Client(ClientError),
+}
+
+pub(crate) type Result<T> = std::result::Result<T, Error>;
+
+impl From<Errno> for Error {
+    fn from(errno: Errno) -> Self {
+        Self::Errno(errno)
+    }
+}
+
+impl From<ClientError> for Error {
+    fn from(error: ClientError) -> Self {
+        Self::Client(error)
+    }
+}
+
+impl From<NameError> for Error {
+    fn from(error: NameError) -> Self {
+        Self::Errno(match error {
+            NameError::TooLong(_) | NameError::TooDeep => Errno::ENAMETOOLONG,
+            NameError::NotUtf8 => Errno::EILSEQ,
+            NameError::UserName => Errno::ENOENT,
+            _ => Errno::EINVAL,
+        })
+    }
+}
+
+pub(crate) fn errno_of(error: &ClientError) -> Errno {
+    match error {
+        // The kernel looks the path up again. Only a verified lookup may say that a name does not exist.
+        ClientError::NotFound { .. }
+        | ClientError::NotADirectory { .. }
+        | ClientError::IsADirectory { .. } => Errno::ESTALE,
+        ClientError::Denied { .. } | ClientError::SessionExpired | ClientError::NotLoggedIn => {
+            Errno::EACCES
+        }
+        ClientError::Purged => Errno::ENOENT,
+        ClientError::Exists { .. } => Errno::EEXIST,
+        ClientError::NotEmpty { .. } => Errno::ENOTEMPTY,
+        ClientError::IsAHome { .. } => Errno::EBUSY,
+        ClientError::CrossHome { .. } => Errno::EXDEV,
+        ClientError::IntoItself { .. } => Errno::EINVAL,
+        ClientError::TooDeep { .. } => Errno::ENAMETOOLONG,
+        ClientError::QuotaExceeded { .. } => Errno::EDQUOT,
+        // The only such argument is a set of extended attributes that is too large.
+        ClientError::InvalidArgument { .. } => Errno::E2BIG,
+        ClientError::Local { why, .. } if why.kind() == io::ErrorKind::StorageFull => Errno::ENOSPC,
+        error if error.is_out_of_space() => Errno::ENOSPC,
+        _ => Errno::EIO,
+    }
+}

@@ -1,0 +1,145 @@
+//! Opening, reading, writing and closing files.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use coffer_client::{LENGTH_MAX, Lookup};
+use fuser::{Errno, FopenFlags, OpenAccMode, OpenFlags};
+use nix::libc::O_TRUNC;
+
+use crate::error::Result;
+use crate::inode::Inode;
+use crate::open_files::FileGuard;
+use crate::vfs::Vfs;
+
+/// Handles share the file's draft, so a handle only says whether it was opened for writing.
+pub(crate) const READER: u64 = 0;
+pub(crate) const WRITER: u64 = 1;
+
+impl Vfs {
+    /// Looks an inode up by its path, which must still lead to it.
+    pub(crate) async fn look_up_again(&self, inode: &Arc<Inode>, to_read: bool) -> Result<Lookup> {
+        self.check_reachable()?;
+        // The kernel may still know a removed inode under another spelling of its name.
+        let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
+        let lookup = Box::pin(self.session_of(inode).lookup(&path, to_read)).await?;
+        let (known, is_root) = (inode.info(), inode.state().link.is_none());
+        match lookup.info {
+            Some(info) if info.kind == known.kind && (is_root || info.id == known.id) => Ok(lookup),
+            _ => Err(Errno::ESTALE.into()),
+        }
+    }
+
+    /// Gives the file a draft of the current version, unless it has changes of its own.
+    pub(crate) async fn open_draft(&self, file: &mut FileGuard<'_>, to_read: bool) -> Result<()> {
+        let inode = Arc::clone(&file.inode);
+        if file.is_dirty() || file.draft.is_some() && inode.state().is_removed {
+            return Ok(());
+        }
+        let asked = Instant::now();
+        let lookup = self.look_up_again(&inode, to_read).await?;
+        match &mut file.draft {
+            Some(draft) => draft.update(lookup)?,
+            None => file.draft = Some(self.session_of(&inode).open_draft(lookup, &self.budget)?),
+        }
+        file.publish();
+        inode.state().verified = asked;
+        Ok(())
+    }
+
+    /// Every open asks the cluster, which gives close-to-open consistency between machines.
+    pub(crate) async fn open(
+        &self,
+        number: u64,
+        flags: OpenFlags,
+        thread: u32,
+    ) -> Result<(u64, FopenFlags)> {
+        let inode = self.inodes.get(number)?;
+        let truncates = flags.0 & O_TRUNC != 0;
+        let writes = truncates || flags.acc_mode() != OpenAccMode::O_RDONLY;
+        if writes {
+            self.check_writable(&inode)?;
+        }
+        let mut file = self.lock_file(&inode).await;
+        let known = inode.info();
+        self.open_draft(&mut file, !truncates && flags.acc_mode() != OpenAccMode::O_WRONLY).await?;
+        let current = file.draft()?.info();
+        // The kernel would append at the length that it has cached. This makes it repeat the lookup.
+        let is_retry = self.retrying.get(&thread).is_some();
+        self.retrying.remove(&thread);
+        if (current.length, current.mtime_ns, current.mode)
+            != (known.length, known.mtime_ns, known.mode)
+            && !is_retry
+        {
+            self.retrying.insert(thread, ());
+            return Err(Errno::ESTALE.into());
+        }
+        if writes {
+            file.draft()?.check_writable()?;
+        }
+        if truncates {
+            self.check_accepting()?;
+            // The queue would otherwise store the empty file instead of the content that was closed.
+            if file.is_queued {
+                file.commit().await?;
+                (file.is_queued, file.written) = (false, None);
+            }
+            Box::pin(file.draft()?.set_length(0)).await?;
+        }
+        (file.handles, file.writers) = (file.handles + 1, file.writers + u32::from(writes));
+        let is_cached = std::mem::replace(&mut inode.state().cached_tag, current.version_tag)
+            == current.version_tag;
+        let mut options = FopenFlags::empty();
+        options.set(FopenFlags::FOPEN_KEEP_CACHE, is_cached);
+        options.set(FopenFlags::FOPEN_NOFLUSH, !writes);
+        Ok((if writes { WRITER } else { READER }, options))
+    }
+
+    pub(crate) async fn read(&self, number: u64, offset: u64, count: u32) -> Result<Vec<u8>> {
+        self.check_reachable()?;
+        let mut file = self.lock_file(&self.inodes.get(number)?).await;
+        Ok(file.draft()?.read(offset, count as usize).await?)
+    }
+
+    pub(crate) async fn write(&self, number: u64, offset: u64, bytes: &[u8]) -> Result<u32> {
+        let count = u32::try_from(bytes.len()).map_err(|_| Errno::EINVAL)?;
+        if offset.saturating_add(count.into()) > LENGTH_MAX {
+            return Err(Errno::EFBIG.into());
+        }
+        let mut file = self.lock_file(&self.inodes.get(number)?).await;
+        self.check_accepting()?;
+        file.draft()?.write(offset, bytes).await?;
+        file.mark_written();
+        Ok(count)
+    }
+
+    /// Called for each `close`, which gets its result.
+    pub(crate) async fn flush(&self, number: u64, handle: u64) -> Result<()> {
+        let mut file = self.lock_file(&self.inodes.get(number)?).await;
+        if handle == READER {
+            return Ok(());
+        }
+        file.draft()?.unpin();
+        if file.written.is_none() || !file.is_dirty() {
+            return Ok(());
+        }
+        if file.try_queue() { Ok(()) } else { file.commit().await }
+    }
+
+    pub(crate) async fn fsync(&self, number: u64) -> Result<()> {
+        self.sync().await?;
+        self.lock_file(&self.inodes.get(number)?).await.commit().await
+    }
+
+    /// Called some time after the last `close` and `munmap` of a handle. Nobody gets its result.
+    pub(crate) async fn release(&self, number: u64, handle: u64) -> Result<()> {
+        let mut file = self.lock_file(&self.inodes.get(number)?).await;
+        file.handles = file.handles.saturating_sub(1);
+        file.writers = file.writers.saturating_sub(u32::from(handle == WRITER));
+        if file.writers > 0 {
+            return Ok(());
+        }
+        file.draft()?.unpin();
+        if file.is_dirty() && file.try_queue() { Ok(()) } else { file.commit().await }
+    }
+}

@@ -1,0 +1,270 @@
+//! The inodes that the kernel knows. It may hold millions, so they have no keys and no content: only a name and attributes.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use coffer_client::{InodeInfo, Session};
+use coffer_model::id::InodeId;
+use coffer_model::name::{FileName, PATH_DEPTH_MAX, RemotePath};
+use coffer_model::object::Kind;
+use fuser::Errno;
+
+use crate::error::Result;
+
+/// How long names and attributes are cached, here and in the kernel together.
+pub(crate) const CACHE_TIME: Duration = Duration::from_secs(1);
+pub(crate) const ROOT: u64 = 1;
+/// The directory `.coffer-at`.
+pub(crate) const HISTORY: u64 = 2;
+
+pub(crate) struct Inode {
+    pub(crate) number: u64,
+    /// The past revision that it belongs to, below `.coffer-at`.
+    pub(crate) past: Option<Arc<Session>>,
+    state: Mutex<State>,
+}
+
+pub(crate) struct State {
+    /// Its directory and name; none for the mounted directory, now or in the past.
+    pub(crate) link: Option<(Arc<Inode>, FileName)>,
+    pub(crate) info: InodeInfo,
+    /// When the request for `info` began, or when this machine last changed the inode. Older responses are ignored.
+    pub(crate) verified: Instant,
+    /// The following times are not stored in the cluster.
+    pub(crate) atime_ns: i64,
+    pub(crate) ctime_ns: i64,
+    /// When a directory's entries last changed; 0 to show its stored time.
+    pub(crate) entries_changed_ns: i64,
+    /// Identifies what the kernel has cached: a file's version, or a directory's last complete listing.
+    pub(crate) cached_tag: u64,
+    lookups: u64,
+    pub(crate) is_removed: bool,
+    /// While a file is open, its draft is the only source of `info`.
+    pub(crate) is_open: bool,
+    /// Whether `info` has changes that the cluster does not have yet.
+    pub(crate) has_queued_attributes: bool,
+}
+
+/// Nothing panics while it holds one of this crate's locks.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(crate) fn now_ns() -> i64 {
+    to_ns(SystemTime::now())
+}
+
+pub(crate) fn to_ns(time: SystemTime) -> i64 {
+    match time.duration_since(UNIX_EPOCH) {
+        Ok(after) => i64::try_from(after.as_nanos()).unwrap_or(i64::MAX),
+        Err(before) => i64::try_from(before.duration().as_nanos()).map_or(i64::MIN, |ns| -ns),
+    }
+}
+
+pub(crate) fn hash_of(value: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+    hasher.finish()
+}
+
+impl Inode {
+    pub(crate) fn new(
+        number: u64,
+        past: Option<Arc<Session>>,
+        info: InodeInfo,
+        verified: Instant,
+    ) -> Self {
+        let state = State {
+            link: None,
+            info,
+            verified,
+            atime_ns: info.mtime_ns,
+            ctime_ns: info.mtime_ns,
+            entries_changed_ns: 0,
+            cached_tag: 0,
+            lookups: 0,
+            is_removed: false,
+            is_open: false,
+            has_queued_attributes: false,
+        };
+        Self { number, past, state: Mutex::new(state) }
+    }
+
+    pub(crate) fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+
+    pub(crate) fn info(&self) -> InodeInfo {
+        self.state().info
+    }
+
+    /// Its remote path, given that of the mounted directory.
+    pub(crate) fn path(self: &Arc<Self>, root: &RemotePath) -> Result<RemotePath> {
+        let (mut names, mut at) = (Vec::new(), Arc::clone(self));
+        while names.len() <= PATH_DEPTH_MAX {
+            let link = {
+                let state = at.state();
+                if state.is_removed {
+                    return Err(Errno::ENOENT.into());
+                }
+                state.link.clone()
+            };
+            let Some((parent, name)) = link else {
+                return Ok(names
+                    .into_iter()
+                    .rev()
+                    .try_fold(root.clone(), |path, name| path.join(name))?);
+            };
+            names.push(name);
+            at = parent;
+        }
+        Err(Errno::ESTALE.into())
+    }
+
+    /// Takes attributes from a request that began at `asked`.
+    pub(crate) fn update(&self, info: InodeInfo, asked: Instant) {
+        let mut state = self.state();
+        if asked >= state.verified && !state.is_open && !state.has_queued_attributes {
+            state.set_info(info);
+            state.verified = asked;
+        }
+    }
+
+    /// Notes that this machine added or removed a name in this directory.
+    pub(crate) fn entries_changed(&self) {
+        let (mut state, now) = (self.state(), now_ns());
+        (state.entries_changed_ns, state.ctime_ns, state.cached_tag) = (now, now, 0);
+    }
+
+    /// Notes that this machine moved it, or with `None` removed it.
+    pub(crate) fn moved(&self, link: Option<(Arc<Self>, FileName)>) {
+        let mut state = self.state();
+        (state.verified, state.ctime_ns, state.is_removed) =
+            (Instant::now(), now_ns(), link.is_none());
+        state.link = link.or(state.link.take());
+    }
+}
+
+impl State {
+    pub(crate) fn set_info(&mut self, info: InodeInfo) {
+        if info.mtime_ns != self.info.mtime_ns {
+            self.entries_changed_ns = 0;
+        }
+        // A commit changes only the tag, and must not look like another change.
+        if (InodeInfo { version_tag: self.info.version_tag, ..info }) != self.info {
+            self.ctime_ns = now_ns();
+        }
+        self.info = info;
+    }
+}
+
+/// The inodes by number. A number derives from the inode's ID, so it is the same in every mount.
+pub(crate) struct Inodes(Mutex<Table>);
+
+struct Table {
+    inodes: HashMap<u64, Arc<Inode>>,
+    /// Files whose ID changed between their creation and their first commit.
+    aliases: HashMap<InodeId, u64>,
+}
+
+impl Inodes {
+    pub(crate) fn new(root: InodeInfo) -> Self {
+        let history = InodeInfo::bare(None, Kind::Directory, 0o555);
+        let fixed = [(ROOT, root), (HISTORY, history)];
+        let inodes = fixed.map(|(number, info)| {
+            (number, Arc::new(Inode::new(number, None, info, Instant::now())))
+        });
+        Self(Mutex::new(Table { inodes: inodes.into(), aliases: HashMap::new() }))
+    }
+
+    pub(crate) fn get(&self, number: u64) -> Result<Arc<Inode>> {
+        Ok(lock(&self.0).inodes.get(&number).cloned().ok_or(Errno::ESTALE)?)
+    }
+
+    /// The inode for a name that a request begun at `asked` has found. With `is_counted`, the kernel must later forget it.
+    pub(crate) fn child(
+        &self,
+        (parent, name): (&Arc<Inode>, &FileName),
+        info: InodeInfo,
+        asked: Instant,
+        is_counted: bool,
+    ) -> Arc<Inode> {
+        let revision = parent.past.as_ref().and_then(|past| past.revision());
+        let key =
+            info.id.map_or_else(|| hash_of((parent.number, name)), |id| hash_of((revision, id)));
+        let (inode, is_new) = self.intern(key, parent.past.clone(), info, asked, is_counted);
+        let mut state = inode.state();
+        if is_new || asked >= state.verified {
+            (state.link, state.is_removed) = (Some((Arc::clone(parent), name.clone())), false);
+        }
+        drop(state);
+        inode.update(info, asked);
+        inode
+    }
+
+    /// The mounted directory at a past revision.
+    pub(crate) fn past_root(&self, past: Arc<Session>, info: InodeInfo) -> Arc<Inode> {
+        self.intern(hash_of((HISTORY, past.revision())), Some(past), info, Instant::now(), true).0
+    }
+
+    fn intern(
+        &self,
+        key: u64,
+        past: Option<Arc<Session>>,
+        info: InodeInfo,
+        asked: Instant,
+        is_counted: bool,
+    ) -> (Arc<Inode>, bool) {
+        let mut table = lock(&self.0);
+        let alias = info.id.filter(|_| past.is_none()).and_then(|id| table.aliases.get(&id));
+        let mut number = alias.copied().unwrap_or(key);
+        let known = loop {
+            match table.inodes.get(&number) {
+                None if number != 0 => break None,
+                Some(inode)
+                    if number > HISTORY
+                        && (inode.info().id, inode.info().kind) == (info.id, info.kind) =>
+                {
+                    break Some(Arc::clone(inode));
+                }
+                _ => number = number.wrapping_add(1),
+            }
+        };
+        let is_new = known.is_none();
+        let inode = known.unwrap_or_else(|| Arc::new(Inode::new(number, past, info, asked)));
+        if is_counted {
+            inode.state().lookups += 1;
+            table.inodes.insert(number, Arc::clone(&inode));
+        }
+        (inode, is_new)
+    }
+
+    /// Counts another reference by the kernel.
+    pub(crate) fn count(&self, inode: &Arc<Inode>) {
+        let mut table = lock(&self.0);
+        let inode = table.inodes.entry(inode.number).or_insert_with(|| Arc::clone(inode));
+        inode.state().lookups += 1;
+    }
+
+    pub(crate) fn alias(&self, id: InodeId, number: u64) {
+        lock(&self.0).aliases.insert(id, number);
+    }
+
+    pub(crate) fn forget(&self, number: u64, count: u64) {
+        let mut table = lock(&self.0);
+        let Some(inode) = table.inodes.get(&number).filter(|_| number > HISTORY).cloned() else {
+            return;
+        };
+        let mut state = inode.state();
+        state.lookups = state.lookups.saturating_sub(count);
+        // An open file that is still to be committed must be found again.
+        if state.lookups == 0 && !state.is_open {
+            table.inodes.remove(&number);
+            if let Some(id) = state.info.id.filter(|_| inode.past.is_none()) {
+                table.aliases.remove(&id);
+            }
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! With `--write-back`: attribute changes of the directories that this mount has just created. `tar`, `cp -a` and `rsync` make
+//! several for each directory, and each would otherwise wait behind the queued files.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use coffer_client::AttrChange;
+use futures_util::future::join_all;
+
+use crate::error::{Error, Result};
+use crate::inode::{Inode, lock};
+use crate::vfs::Vfs;
+
+/// With more directories waiting, a change is stored at once.
+const QUEUED_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(crate) struct QueuedAttributes {
+    /// A change stays here until it is stored.
+    changes: Mutex<HashMap<u64, (Arc<Inode>, AttrChange)>>,
+    /// Held while changes are in flight, so that they are stored in order.
+    storing: tokio::sync::Mutex<()>,
+}
+
+impl Vfs {
+    /// Shows a change at once and leaves storing it to the background, if it may. Returns whether it did.
+    pub(crate) fn try_queue_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> bool {
+        let mut changes = lock(&self.queued_attributes.changes);
+        let has_room = changes.len() < QUEUED_MAX || changes.contains_key(&directory.number);
+        if !has_room
+            || !change.xattrs.is_empty()
+            || self.own_directories.get(&directory.number).is_none()
+        {
+            return false;
+        }
+        let queued = changes
+            .entry(directory.number)
+            .or_insert_with(|| (Arc::clone(directory), AttrChange::default()));
+        queued.1.merge(change.clone());
+        let mut state = directory.state();
+        let mut info = state.info;
+        info.mode = change.mode.unwrap_or(info.mode);
+        info.mtime_ns = change.mtime_ns.unwrap_or(info.mtime_ns);
+        info.owner = change.owner.or(info.owner);
+        state.set_info(info);
+        (state.verified, state.has_queued_attributes) = (Instant::now(), true);
+        self.files.wake_queue();
+        true
+    }
+
+    /// Stores the queued changes. One that fails temporarily stays queued; any other failure counts as a lost file.
+    pub(crate) async fn commit_attributes(&self) -> Result<()> {
+        let _storing = self.queued_attributes.storing.lock().await;
+        let queued: Vec<_> = lock(&self.queued_attributes.changes).values().cloned().collect();
+        let commit = async |(directory, change): (Arc<Inode>, AttrChange)| {
+            // It has no path if it was removed.
+            let (path, mut result) = (self.path(&directory).ok(), Ok(()));
+            if let Some(path) = path
+                && let Err(error) = self.session.change_attributes(&path, &change).await
+            {
+                self.notify(format!("cannot store the attributes of {path}: {error}"));
+                if error.is_temporary() {
+                    return Err(Error::from(error));
+                }
+                self.files.note_lost(path.to_string());
+                result = Err(error.into());
+            }
+            let mut changes = lock(&self.queued_attributes.changes);
+            if changes.get(&directory.number).is_some_and(|(_, latest)| *latest == change) {
+                changes.remove(&directory.number);
+                let mut state = directory.state();
+                (state.verified, state.has_queued_attributes) = (Instant::now(), false);
+            }
+            result
+        };
+        join_all(queued.into_iter().map(commit)).await.into_iter().collect()
+    }
+
+    /// The paths of the directories whose attributes are not stored.
+    pub(crate) fn unstored_attributes(&self) -> Vec<String> {
+        let changes = lock(&self.queued_attributes.changes);
+        changes
+            .values()
+            .filter_map(|(directory, _)| Some(self.path(directory).ok()?.to_string()))
+            .collect()
+    }
+}
