@@ -1,17 +1,21 @@
 //! What the engine found, and what it refused, in the words of the files API. No refusal repeats a path,
 //! a name or content: its reason says what was wrong, and the caller knows what was asked for.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use coffer_client::Suspicion;
 use coffer_client::{
     AccessEffect, ClientError, EntryInfo, Gone, How, Moment, Report, Session, Stat, TrashItem,
     VersionInfo,
 };
+use coffer_model::id::PrincipalId;
 use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
+use coffer_service::grpc::caller::for_present_caller;
 use coffer_service::grpc::status::{status, status_with_retry};
 use prost_types::Timestamp;
 use tonic::{Code, Status};
@@ -46,6 +50,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
         E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "no such file or directory"),
+        E::Purged => (Code::NotFound, "PURGED", "the content at that time was purged"),
         E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no such user or group"),
         E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name already exists"),
         E::Conflict { .. } => (
@@ -103,6 +108,16 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         }
         E::WrongPassword => {
             (Code::Unauthenticated, "WRONG_PASSWORD", "wrong user name or password")
+        }
+        E::WrongRecoveryCode => (
+            Code::Unauthenticated,
+            "WRONG_RECOVERY_CODE",
+            "wrong recovery code; check it for typing errors",
+        ),
+        E::Local { .. } | E::UnsafeSessionFile { .. } => {
+            let text =
+                "cannot use the local session or state directory; run `coffer whoami` for details";
+            (Code::Internal, "ENGINE_FAILED", text)
         }
         E::InvalidPassword { .. } => {
             (Code::InvalidArgument, "PASSWORD_INVALID", "the password must be 1 to 1,024 bytes")
@@ -193,11 +208,21 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
 
 /// Describes the items that a tolerant session omitted from a listing.
 pub(crate) fn verification_failures(session: &Session) -> Vec<String> {
-    let skipped = session.skipped();
+    let mut skipped = session.skipped();
+    skipped.retain(|error| !matches!(error, ClientError::Purged));
     if !skipped.is_empty() {
         tracing::warn!(count = skipped.len(), "items of a listing failed verification");
     }
+    skipped.iter().for_each(|error| report(session, error));
     skipped.iter().map(ToString::to_string).collect()
+}
+
+/// Reports an error to the cluster in the background, if it is a failed verification.
+pub(crate) fn report(session: &Session, error: &ClientError) {
+    if let Some(suspicion) = Suspicion::of(error) {
+        let session = session.clone();
+        tokio::spawn(for_present_caller(async move { session.report(suspicion).await }));
+    }
 }
 
 /// Who lost or gained access through a move or restore.
@@ -233,8 +258,15 @@ pub(crate) fn kind(kind: Kind) -> pb::FileKind {
     }
 }
 
+/// User names by ID.
+pub(crate) type Names = BTreeMap<PrincipalId, UserName>;
+
+fn name_in(names: &Names, id: &PrincipalId) -> String {
+    names.get(id).map(ToString::to_string).unwrap_or_default()
+}
+
 /// How something left a path.
-fn gone(gone: &Gone) -> pb::Gone {
+fn gone(gone: &Gone, names: &Names) -> pb::Gone {
     let how = match gone.how {
         How::Removed => pb::GoneHow::Removed,
         How::Moved => pb::GoneHow::Moved,
@@ -242,23 +274,28 @@ fn gone(gone: &Gone) -> pb::Gone {
         How::WithDirectory => pb::GoneHow::WithDirectory,
     };
     let at = Some(timestamp_ms(gone.at.unix_ms()));
-    pb::Gone { how: how.into(), at, by: gone.by.to_string() }
+    pb::Gone { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
 }
 
 /// Something in the trash.
-pub(crate) fn trash_item(item: TrashItem) -> pb::TrashItem {
+pub(crate) fn trash_item(item: TrashItem, names: &Names) -> pb::TrashItem {
     let left = Gone { how: item.how, at: item.deleted, by: item.by };
     pb::TrashItem {
         file: Some(pb::File { deleted: true, ..file(&item.path, item.stat) }),
-        gone: Some(gone(&left)),
+        gone: Some(gone(&left, names)),
         kept_until: Some(timestamp_ms(item.kept_until.unix_ms())),
         revision: item.revision,
     }
 }
 
 /// The moment that a caller names.
-pub(crate) fn moment(at: &Timestamp) -> Result<Moment, Status> {
-    log_time("at", at).map(Moment::Time)
+pub(crate) fn moment_of(at: Option<Timestamp>, revision: u64) -> Result<Option<Moment>, Status> {
+    match (at, revision) {
+        (None, 0) => Ok(None),
+        (None, revision) => Ok(Some(Moment::Revision(revision))),
+        (Some(at), 0) => Ok(Some(Moment::Time(log_time("at", &at)?))),
+        _ => Err(invalid("ARGUMENT_INVALID", "specify `at` or `at_revision`, not both")),
+    }
 }
 
 /// The time in a field.
@@ -295,11 +332,12 @@ pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
             .unwrap_or_default(),
         etag: stat.etag.unwrap_or_default(),
         sha256: Bytes::new(),
+        has_access_list: stat.has_access_list,
     }
 }
 
 /// A version of a file.
-pub(crate) fn version(info: &VersionInfo) -> pb::FileVersion {
+pub(crate) fn version(info: &VersionInfo, names: &Names) -> pb::FileVersion {
     pb::FileVersion {
         version: info.version,
         length: info.length,
@@ -309,7 +347,8 @@ pub(crate) fn version(info: &VersionInfo) -> pb::FileVersion {
         revision: info.revision,
         kind: kind(info.kind).into(),
         author: info.author.to_string(),
-        gone: info.gone.as_ref().map(gone),
+        author_name: name_in(names, &info.author),
+        gone: info.gone.as_ref().map(|it| gone(it, names)),
     }
 }
 

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use coffer_client::FileReader;
+use coffer_client::{FileReader, Session};
 use coffer_service::grpc::caller::for_present_caller;
 use coffer_service::grpc::status::status;
 use futures_util::stream::{self, BoxStream, StreamExt};
@@ -13,14 +13,14 @@ use tokio::sync::mpsc::{self, Permit, Sender};
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::answers::refusal;
+use super::answers::{refusal, report};
 
 /// Content of one message: small, so that a slow client is seen to take some of it.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
 /// Messages that wait for the client.
 const MESSAGES_AHEAD: usize = 4;
 /// A client that takes no message for so long is slow: nothing is read ahead for it.
-const SLOW_AFTER: Duration = Duration::from_secs(2);
+pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(2);
 /// How long a client may then go on taking none. At 1 KiB/s one has gone by that time.
 const UNTAKEN_MAX: Duration = Duration::from_secs(5 * 60);
 
@@ -32,14 +32,16 @@ pub(crate) trait Content: Send + 'static {
     fn pause(&mut self);
 }
 
-impl Content for FileReader {
+/// The session reports a failed verification.
+impl Content for (FileReader, Session) {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        let piece = Self::next(self).await.map_err(|error| refusal(&error))?;
+        let piece = self.0.next().await.inspect_err(|error| report(&self.1, error));
+        let piece = piece.map_err(|error| refusal(&error))?;
         Ok(piece.map(|piece| Bytes::from(piece.into_vec())))
     }
 
     fn pause(&mut self) {
-        Self::pause(self);
+        self.0.pause();
     }
 }
 

@@ -3,9 +3,10 @@
 use coffer_client::{FindLimits, Session};
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
+use coffer_proto::v1::find_request::Matching;
 use tonic::Status;
 
-use super::answers::{entry, invalid, refusal};
+use super::answers::{entry, invalid, refusal, report};
 
 /// Names one call looks at.
 const NAMES_MAX: usize = 20_000;
@@ -13,32 +14,38 @@ const NAMES_MAX: usize = 20_000;
 const PATTERN_BYTES_MAX: usize = 256;
 
 /// How a name has to be.
-pub(crate) enum Wanted {
+pub(crate) struct Wanted {
+    pattern: Pattern,
+    ignores_case: bool,
+}
+
+enum Pattern {
     Contains(String),
     Like(Vec<char>),
 }
 
 impl Wanted {
-    pub(crate) fn parse(matching: Option<pb::find_request::Matching>) -> Result<Self, Status> {
-        use pb::find_request::Matching;
-        let (wanted, text_bytes) = match matching {
-            Some(Matching::Contains(part)) => {
-                let bytes = part.len();
-                (Self::Contains(part), bytes)
-            }
-            Some(Matching::Glob(pattern)) => (Self::Like(pattern.chars().collect()), pattern.len()),
-            None => (Self::Contains(String::new()), 0),
+    pub(crate) fn parse(matching: Option<Matching>, ignores_case: bool) -> Result<Self, Status> {
+        let (text, is_glob) = match matching {
+            Some(Matching::Contains(part)) => (part, false),
+            Some(Matching::Glob(pattern)) => (pattern, true),
+            None => (String::new(), false),
         };
-        if text_bytes > PATTERN_BYTES_MAX {
+        if text.len() > PATTERN_BYTES_MAX {
             return Err(invalid("PATTERN_TOO_LONG", "the pattern must be at most 256 bytes"));
         }
-        Ok(wanted)
+        let text = if ignores_case { text.to_lowercase() } else { text };
+        let pattern =
+            if is_glob { Pattern::Like(text.chars().collect()) } else { Pattern::Contains(text) };
+        Ok(Self { pattern, ignores_case })
     }
 
     fn matches(&self, name: &str) -> bool {
-        match self {
-            Self::Contains(part) => name.contains(part),
-            Self::Like(pattern) => is_like(pattern, &name.chars().collect::<Vec<_>>()),
+        let lower = self.ignores_case.then(|| name.to_lowercase());
+        let name = lower.as_deref().unwrap_or(name);
+        match &self.pattern {
+            Pattern::Contains(part) => name.contains(part),
+            Pattern::Like(pattern) => is_like(pattern, &name.chars().collect::<Vec<_>>()),
         }
     }
 }
@@ -79,7 +86,7 @@ pub(crate) async fn find(
 ) -> Result<(Vec<pb::File>, Option<String>), Status> {
     let limits = FindLimits { found: limit, looked_at: NAMES_MAX };
     let page = session.find_page(below, &|name| wanted.matches(name), limits, token).await;
-    let page = page.map_err(|error| refusal(&error))?;
+    let page = page.inspect_err(|error| report(session, error)).map_err(|error| refusal(&error))?;
     let files = page.items.into_iter().map(|hit| entry(&hit.directory, hit.entry));
     Ok((files.collect::<Result<_, _>>()?, page.next))
 }

@@ -4,55 +4,66 @@
 //! What is here turns messages into calls of the engine and back. Keys are in [`sessions`], bounds in
 //! [`limits`], the queues before them in [`places`]. Passwords, tokens, paths and content appear in no log line, refusal or metric.
 
+mod account;
 mod answers;
+mod archive;
+mod audit;
 mod digest;
 mod download;
 mod find;
 mod limits;
+mod links;
+mod local_login;
 mod paging;
 mod peers;
 mod permissions;
 mod places;
+mod random;
+mod retention;
 mod sessions;
 mod traffic;
+mod transfers;
 mod uploads;
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coffer_client::{
-    ClientError, CustodySession, Engine, Guards, OpenSessions, PieceStream, PutOptions, Session,
+    ClientError, Engine, Guards, Moment, PieceStream, PutOptions, Session, SessionFile,
     SetBackMode, Silent, Which,
 };
 use coffer_model::hash::Hash;
 use coffer_model::id::{PrincipalId, WriteId};
-use coffer_model::name::{RemotePath, UserName};
+use coffer_model::name::RemotePath;
+use coffer_model::object::Role;
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1::files_service_server::FilesService;
 use coffer_proto::{CONTENT_BYTES_MAX, PAGE_SIZE_MAX, v1 as pb};
 use coffer_service::grpc::pace::allow_pauses;
 use coffer_service::grpc::status::{reason_of, status};
-use coffer_service::observe::audit::{Note, note_of};
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::shutdown::Shutdown;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
 use prost::Message;
-use prost_types::Timestamp;
 use tonic::{Code, Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
 
 use crate::answers::{
-    access_effects, entry, file, invalid, invite_of, moment, nanoseconds, refusal, remote_path,
-    timestamp_ms, trash_item, user_name, verification_failures, version, written,
+    Names, access_effects, entry, file, invalid, moment_of, nanoseconds, refusal, remote_path,
+    report, trash_item, verification_failures, version, written,
 };
 use crate::digest::{PassingDigest, sha256_of};
 use crate::find::{Wanted, find};
-use crate::limits::{Limits, network};
+use crate::limits::Limits;
+use crate::links::Links;
+use crate::local_login::LocalLogin;
 use crate::places::Place;
 use crate::sessions::Sessions;
 pub use crate::traffic::Served;
+pub use crate::transfers::{Content, Download};
 use crate::uploads::{Owner, Uploads};
 
 /// Names or versions on a page where the caller does not say.
@@ -71,10 +82,12 @@ const LINK_TARGET_BYTES_MAX: usize = 4095;
 /// The longest name of a put.
 const REQUEST_ID_BYTES_MAX: usize = 64;
 
-/// Implements `FilesService`, `PermissionsService` and the plaintext calls of `PeersService`.
+/// Implements the services that take a bearer token, and such calls of the other services.
 pub struct Files {
     sessions: Sessions,
     uploads: Uploads,
+    links: Links,
+    serves_links: bool,
     limits: Limits,
     served: Arc<Served>,
 }
@@ -88,10 +101,49 @@ struct Call<M> {
 }
 
 impl Files {
-    /// Serves the users of the cluster that `engine` reaches, and counts their content in `served`.
-    pub fn new(engine: Engine, served: Arc<Served>) -> Self {
+    /// Serves users in gateway custody, and counts their content in `served`. `serves_links` says whether the gateway serves
+    /// [`Self::download`] over HTTP.
+    pub fn at_gateway(engine: Engine, served: Arc<Served>, serves_links: bool) -> Self {
+        Self::new(Sessions::new(engine, None), served, serves_links)
+    }
+
+    /// Serves the user whose session is in `file`, on that user's machine.
+    pub fn local(engine: Engine, file: SessionFile) -> Self {
+        Self::new(Sessions::new(engine, Some(LocalLogin::new(file))), Arc::default(), true)
+    }
+
+    fn new(sessions: Sessions, served: Arc<Served>, serves_links: bool) -> Self {
         let (uploads, limits) = (Uploads::new(), Limits::new());
-        Self { sessions: Sessions::new(engine), uploads, limits, served }
+        Self { sessions, uploads, links: Links::default(), serves_links, limits, served }
+    }
+
+    /// A one-time code for `OpenConsole`.
+    pub fn launch_code(&self) -> Result<Zeroizing<String>, Status> {
+        let local = self.sessions.local().ok_or_else(|| refusal(&ClientError::Stopped))?;
+        local.new_code(Instant::now())
+    }
+
+    /// On the user's machine: saves the verified cluster state, so that other commands detect a rollback, and ends the transfers
+    /// of previous logins.
+    pub async fn save_state(&self) {
+        let Some(local) = self.sessions.local() else { return };
+        let current = local.current(self.sessions.engine()).await;
+        let is_over = |id: &CertificateHash| current.as_ref().is_none_or(|it| it.0 != *id);
+        self.uploads.abort_of(is_over);
+        self.links.revoke(|link| is_over(&link.owner.session));
+        if let Some((_, session)) = &current {
+            local_login::save_marks(session).await;
+        }
+    }
+
+    /// Handles `ClusterService.GetHealth` on the user's machine.
+    pub async fn get_health(
+        &self,
+        request: Request<pb::GetHealthRequest>,
+    ) -> Result<Response<pb::GetHealthResponse>, Status> {
+        self.sessions.host(&request)?;
+        let status = self.sessions.engine().status().await.map_err(|error| refusal(&error))?;
+        Ok(Response::new(coffer_health::report(status)))
     }
 
     /// Shows in the metrics how much of each bound is used.
@@ -113,7 +165,10 @@ impl Files {
             }
             let now = Instant::now();
             self.uploads.sweep(now);
+            self.links.sweep(now);
             self.sessions.sweep(now);
+            // This also erases the keys after a `coffer logout`.
+            self.save_state().await;
         }
     }
 
@@ -171,7 +226,7 @@ impl Files {
         &self,
         hash: &CertificateHash,
         session: Session,
-        at: Option<Timestamp>,
+        at: Option<Moment>,
         is_named: bool,
     ) -> Result<Session, Status> {
         let Some(at) = at else { return Ok(session) };
@@ -181,7 +236,7 @@ impl Files {
                 "`at` cannot be combined with a version or with deleted entries",
             ));
         }
-        let past = session.as_of(moment(&at)?).await;
+        let past = session.as_of(at).await;
         past.map_err(|error| {
             self.rejected_by(hash, &error, "`at` must be within the cluster's history")
         })
@@ -190,8 +245,13 @@ impl Files {
     /// What a failure is for the caller. A session that the cluster has ended is not kept open here.
     fn refused(&self, hash: &CertificateHash, error: &ClientError) -> Status {
         if matches!(error, ClientError::SessionExpired) {
-            self.uploads.abort_of(hash);
+            self.end_transfers(hash);
             self.sessions.forget(hash);
+        }
+        if error.is_verification_failure()
+            && let Some(session) = self.sessions.find(hash)
+        {
+            report(&session, error);
         }
         refusal(error)
     }
@@ -204,20 +264,20 @@ impl Files {
         }
     }
 
-    /// A session that was begun, for who began it.
-    fn begun(&self, begun: &CustodySession, name: &UserName, about: &Note) -> pb::SessionToken {
-        self.sessions.begun(begun);
-        about.user(name.as_str());
-        about.add(|subject| {
-            subject.session = Some(begun.token.session().as_hash().to_string());
-            subject.principal = Some(begun.session.principal().to_string());
-        });
-        let idle = i64::try_from(sessions::IDLE_MAX.as_secs()).unwrap_or_default();
-        pb::SessionToken {
-            token: begun.token.to_text().to_string(),
-            expires_at: Some(timestamp_ms(begun.session.expires().unix_ms())),
-            idle_timeout: Some(prost_types::Duration { seconds: idle, nanos: 0 }),
-        }
+    /// Cancels a session's uploads and revokes its download links.
+    fn end_transfers(&self, hash: &CertificateHash) {
+        self.uploads.abort_of(|it| it == hash);
+        self.links.revoke(|link| link.owner.session == *hash);
+    }
+
+    /// The names of users, by ID.
+    async fn names(
+        &self,
+        hash: &CertificateHash,
+        session: &Session,
+        ids: BTreeSet<PrincipalId>,
+    ) -> Result<Names, Status> {
+        session.names_of(&ids).await.map_err(|error| self.refused(hash, &error))
     }
 }
 
@@ -336,69 +396,30 @@ fn malformed(text: &str) -> Status {
 impl FilesService for Files {
     async fn register(
         &self,
-        mut request: Request<pb::RegisterRequest>,
+        request: Request<pb::RegisterRequest>,
     ) -> Result<Response<pb::RegisterResponse>, Status> {
-        let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
-        let name = user_name(&request.get_ref().name)?;
-        let _room = self.limits.login(network(&request)).await?;
-        let about = note_of(&request);
-        let invite = invite_of(&request.into_inner().invite)?;
-        let made = self.sessions.engine().register_in_custody(&name, &password, invite).await;
-        let (registered, begun) = made.map_err(|error| refusal(&error))?;
-        Ok(Response::new(pb::RegisterResponse {
-            session: Some(self.begun(&begun, &name, &about)),
-            recovery_code: registered.recovery_code.to_text().to_string(),
-        }))
+        self.register_user(request).await.map(Response::new)
     }
 
     async fn login(
         &self,
-        mut request: Request<pb::LoginRequest>,
+        request: Request<pb::LoginRequest>,
     ) -> Result<Response<pb::LoginResponse>, Status> {
-        let password = Zeroizing::new(std::mem::take(&mut request.get_mut().password));
-        let name = user_name(&request.get_ref().name)?;
-        let _room = self.limits.login(network(&request)).await?;
-        let about = note_of(&request);
-        let begun = self.sessions.engine().login_in_custody(&name, &password).await;
-        let begun = begun.map_err(|error| refusal(&error))?;
-        let session = Some(self.begun(&begun, &name, &about));
-        Ok(Response::new(pb::LoginResponse { session }))
+        self.log_in(request).await.map(Response::new)
     }
 
     async fn logout(
         &self,
         request: Request<pb::LogoutRequest>,
     ) -> Result<Response<pb::LogoutResponse>, Status> {
-        let call = self.admit(request).await?;
-        self.uploads.abort_of(&call.hash);
-        let closed = call.session.close().await;
-        closed.map_err(|error| self.refused(&call.hash, &error))?;
-        self.sessions.forget(&call.hash);
-        Ok(Response::new(pb::LogoutResponse {}))
+        self.log_out(request).await.map(Response::new)
     }
 
     async fn change_password(
         &self,
-        mut request: Request<pb::ChangePasswordRequest>,
+        request: Request<pb::ChangePasswordRequest>,
     ) -> Result<Response<pb::ChangePasswordResponse>, Status> {
-        let old = Zeroizing::new(std::mem::take(&mut request.get_mut().old_password));
-        let new = Zeroizing::new(std::mem::take(&mut request.get_mut().new_password));
-        let (about, from) = (note_of(&request), network(&request));
-        // The token shows that the gateways may see this password: it is of a user in their custody.
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let _room = self.limits.login(from).await?;
-        let (name, engine) = (session.name(), self.sessions.engine());
-        let open = if message.keep_sessions { OpenSessions::Keep } else { OpenSessions::End };
-        let changed = engine.change_password(name, &old, &new, open).await;
-        changed.map_err(|error| self.refused(&hash, &error))?;
-        let begun = engine.login_in_custody(name, &new).await;
-        let begun = begun.map_err(|error| self.refused(&hash, &error))?;
-        if open == OpenSessions::End {
-            self.uploads.abort_of(&hash);
-            self.sessions.forget(&hash);
-        }
-        let session = Some(self.begun(&begun, name, &about));
-        Ok(Response::new(pb::ChangePasswordResponse { session }))
+        self.replace_password(request).await.map(Response::new)
     }
 
     async fn put(
@@ -454,7 +475,8 @@ impl FilesService for Files {
         request: Request<pb::GetRequest>,
     ) -> Result<Response<pb::GetResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let pb::GetRequest { path, version, offset, length, as_text, at } = message;
+        let pb::GetRequest { path, version, offset, length, as_text, at, at_revision } = message;
+        let at = moment_of(at, at_revision)?;
         let path = remote_path(&path)?;
         let content_max = u64::try_from(CONTENT_BYTES_MAX).unwrap_or(u64::MAX);
         if length > content_max {
@@ -495,13 +517,14 @@ impl FilesService for Files {
         let Choices { options, parents } = Choices::of(&call.message)?;
         let owner = Owner { session: call.hash, user: call.session.principal() };
         let session = call.session;
+        let name = path.names().last().map(|name| name.as_str().to_owned()).unwrap_or_default();
         let put = |pieces| async move {
             if parents {
                 make_parents(&session, &path).await?;
             }
             session.put_pieces(pieces, &path, &options).await
         };
-        let upload_id = self.uploads.start(owner, put)?;
+        let upload_id = self.uploads.start(owner, name, put)?;
         let idle = i64::try_from(uploads::IDLE_MAX.as_secs()).unwrap_or_default();
         let idle_timeout = Some(prost_types::Duration { seconds: idle, nanos: 0 });
         Ok(Response::new(pb::StartUploadResponse { upload_id, idle_timeout }))
@@ -584,7 +607,8 @@ impl FilesService for Files {
     ) -> Result<Response<Self::GetStreamStream>, Status> {
         use pb::get_stream_response::Part;
         let Call { hash, session, place, message } = self.admit_stream(request).await?;
-        let pb::GetStreamRequest { path, version, offset, length, at } = message;
+        let pb::GetStreamRequest { path, version, offset, length, at, at_revision } = message;
+        let at = moment_of(at, at_revision)?;
         let path = remote_path(&path)?;
         let version = Some(version).filter(|version| *version > 0);
         let session = self.as_of(&hash, session, at, version.is_some()).await?;
@@ -594,7 +618,7 @@ impl FilesService for Files {
         let start = pb::GetStreamStart { version: reader.version(), file_length: reader.length() };
         let first = Ok(pb::GetStreamResponse { part: Some(Part::Start(start)) });
         let served = Arc::clone(&self.served);
-        let rest = download::messages(reader.with_read_ahead(READ_AHEAD_BYTES), place);
+        let rest = download::messages((reader.with_read_ahead(READ_AHEAD_BYTES), session), place);
         let rest = rest.map_ok(move |bytes| {
             served.give(bytes.len());
             pb::GetStreamResponse { part: Some(Part::Data(bytes)) }
@@ -613,7 +637,14 @@ impl FilesService for Files {
             // All homes are on one page, so no token is of it.
             return Err(refusal(&ClientError::WrongPageToken));
         }
-        let session = self.as_of(&hash, session.tolerant(), message.at, message.deleted).await?;
+        let session = self
+            .as_of(
+                &hash,
+                session.tolerant(),
+                moment_of(message.at, message.at_revision)?,
+                message.deleted,
+            )
+            .await?;
         let page = session.list_page(&path, message.deleted, size, token).await;
         let page = page.map_err(|error| self.refused(&hash, &error))?;
         let files = page.items.into_iter().map(|item| entry(&path, item));
@@ -636,12 +667,13 @@ impl FilesService for Files {
         };
         let Call { hash, session, place: _place, message } = call;
         let path = remote_path(&message.path)?;
-        let session = self.as_of(&hash, session, message.at, false).await?;
+        let at = moment_of(message.at, message.at_revision)?;
+        let session = self.as_of(&hash, session, at, false).await?;
         let refused = |error: ClientError| self.refused(&hash, &error);
         let mut file = file(&path, session.stat(&path).await.map_err(refused)?);
         if with_sha256 && file.kind() == pb::FileKind::File {
             // As of a moment there is one version, and none can be named.
-            let version = Some(file.version).filter(|_| message.at.is_none());
+            let version = Some(file.version).filter(|_| at.is_none());
             let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(refused)?;
             let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES).with_download_of(None);
             let digest = PassingDigest::default();
@@ -650,7 +682,17 @@ impl FilesService for Files {
             }
             file.sha256 = digest.so_far();
         }
-        Ok(Response::new(pb::StatResponse { file: Some(file) }))
+        let (role, restricted) = match message.with_access {
+            true => session.role_at(&path).await.map_err(refused)?,
+            false => (None, false),
+        };
+        let role = role.filter(|_| at.is_none());
+        Ok(Response::new(pb::StatResponse {
+            file: Some(file),
+            can_write: role >= Some(Role::Writer),
+            can_share: role == Some(Role::Admin),
+            restricted,
+        }))
     }
 
     async fn make_directory(
@@ -730,28 +772,40 @@ impl FilesService for Files {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
         let refused = |error: ClientError| self.refused(&hash, &error);
-        if let Some(at) = &message.at {
+        if let Some(at) = moment_of(message.at, message.at_revision)? {
             if message.version > 0 || message.revision > 0 || !message.to.is_empty() {
                 let text =
                     "`at` restores a directory in place and cannot be combined with other options";
                 return Err(invalid("ARGUMENT_INVALID", text));
             }
-            let back = session
-                .restore_tree(&path, moment(at)?, SetBackMode::Apply, Arc::new(Silent))
-                .await;
+            let mode = match (message.dry_run, message.dry_run_revision) {
+                (true, _) => SetBackMode::Preview,
+                (false, 0) => SetBackMode::Apply,
+                (false, revision) => SetBackMode::ApplyPreviewed(revision),
+            };
+            let back = session.restore_tree(&path, at, mode, Arc::new(Silent)).await;
             let back = back.map_err(refused)?;
             if let Some((_, error)) =
                 back.failures.iter().find(|(_, it)| it.is_verification_failure())
             {
-                return Err(refusal(error));
+                return Err(self.refused(&hash, error));
             }
-            let stat = session.stat(&path).await.map_err(refused)?;
+            let stat = match message.dry_run {
+                true => None,
+                false => Some(session.stat(&path).await.map_err(refused)?),
+            };
             return Ok(Response::new(pb::RestoreResponse {
-                file: Some(file(&path, stat)),
+                file: stat.map(|stat| file(&path, stat)),
+                added: back.added,
+                changed: back.changed,
+                deleted: back.deleted,
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,
                 access: access_effects(&back.access),
             }));
+        }
+        if message.dry_run || message.dry_run_revision > 0 {
+            return Err(invalid("ARGUMENT_INVALID", "a dry run needs `at` or `at_revision`"));
         }
         let which = match (message.version, message.revision) {
             (0, 0) => Which::Last,
@@ -782,8 +836,10 @@ impl FilesService for Files {
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         let page = session.trash_page(&path, message.replaced, size, token).await;
         let page = page.map_err(|error| self.refused(&hash, &error))?;
+        let names =
+            self.names(&hash, &session, page.items.iter().map(|item| item.by).collect()).await?;
         Ok(Response::new(pb::ListTrashResponse {
-            items: page.items.into_iter().map(trash_item).collect(),
+            items: page.items.into_iter().map(|item| trash_item(item, &names)).collect(),
             next_page_token: page.next.unwrap_or_default(),
         }))
     }
@@ -797,8 +853,10 @@ impl FilesService for Files {
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         let page = session.versions_page(&path, size, token).await;
         let page = page.map_err(|error| self.refused(&hash, &error))?;
+        let users = page.items.iter().flat_map(|it| [Some(it.author), it.gone.map(|gone| gone.by)]);
+        let names = self.names(&hash, &session, users.flatten().collect()).await?;
         Ok(Response::new(pb::FilesServiceListVersionsResponse {
-            versions: page.items.iter().map(version).collect(),
+            versions: page.items.iter().map(|info| version(info, &names)).collect(),
             next_page_token: page.next.unwrap_or_default(),
         }))
     }
@@ -808,9 +866,10 @@ impl FilesService for Files {
         request: Request<pb::FindRequest>,
     ) -> Result<Response<pb::FindResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let session = self.as_of(&hash, session, message.at, false).await?;
+        let session =
+            self.as_of(&hash, session, moment_of(message.at, message.at_revision)?, false).await?;
         let path = remote_path(&message.path)?;
-        let wanted = Wanted::parse(message.matching)?;
+        let wanted = Wanted::parse(message.matching, message.ignore_case)?;
         let limit = usize::try_from(page_size(message.limit)).unwrap_or_default();
         let token = page_token(&message.page_token);
         let (files, next) = find(&session, &path, &wanted, limit, token).await?;
@@ -828,6 +887,41 @@ impl FilesService for Files {
         let usage = session.usage().await.map_err(|error| self.refused(&hash, &error))?;
         let (used_bytes, limit_bytes) = (usage.used_bytes, usage.quota_bytes);
         Ok(Response::new(pb::GetQuotaResponse { used_bytes, limit_bytes }))
+    }
+
+    async fn get_history_size(
+        &self,
+        request: Request<pb::GetHistorySizeRequest>,
+    ) -> Result<Response<pb::GetHistorySizeResponse>, Status> {
+        self.measure_history(request).await.map(Response::new)
+    }
+
+    async fn purge(
+        &self,
+        request: Request<pb::PurgeRequest>,
+    ) -> Result<Response<pb::PurgeResponse>, Status> {
+        self.request_purge(request).await.map(Response::new)
+    }
+
+    async fn cancel_purge(
+        &self,
+        request: Request<pb::CancelPurgeRequest>,
+    ) -> Result<Response<pb::CancelPurgeResponse>, Status> {
+        self.cancel_purges(request).await.map(Response::new)
+    }
+
+    async fn set_retention_rule(
+        &self,
+        request: Request<pb::SetRetentionRuleRequest>,
+    ) -> Result<Response<pb::SetRetentionRuleResponse>, Status> {
+        self.set_rule(request).await.map(Response::new)
+    }
+
+    async fn list_retention(
+        &self,
+        request: Request<pb::ListRetentionRequest>,
+    ) -> Result<Response<pb::ListRetentionResponse>, Status> {
+        self.retention(request).await.map(Response::new)
     }
 }
 

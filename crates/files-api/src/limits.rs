@@ -34,6 +34,8 @@ const STREAMS: Bounds = Bounds {
     pause: Duration::from_secs(1),
     queue: Queue::NONE,
 };
+/// Zip archives, in addition to their place as streams. One holds its central directory in memory.
+const ARCHIVES: Bounds = Bounds { what: "archives", all: 8, one: 3, share: 1, ..STREAMS };
 /// Logins and registrations under way, by the network they come from, for whose they are is not known before. Each
 /// stretches a password: 64 MiB and half a second of a core.
 const LOGINS: Bounds = Bounds {
@@ -60,6 +62,7 @@ pub(crate) struct Limits {
     pub(crate) calls: Arc<Places<PrincipalId>>,
     /// Of streams.
     pub(crate) streams: Arc<Places<PrincipalId>>,
+    pub(crate) archives: Arc<Places<PrincipalId>>,
     logins: Arc<Places<IpAddr>>,
     take_ups: Arc<Places<IpAddr>>,
 }
@@ -69,6 +72,7 @@ impl Limits {
         Self {
             calls: Places::new(CALLS),
             streams: Places::new(STREAMS),
+            archives: Places::new(ARCHIVES),
             logins: Places::new(LOGINS),
             take_ups: Places::new(TAKE_UPS),
         }

@@ -43,6 +43,8 @@ fn message(message: Message) -> pb::Message {
         content: Some(content),
         group: message.group.map(|group| group.to_string()).unwrap_or_default(),
         kind: file_kind.into(),
+        unread: !message.is_read,
+        to: String::new(),
     }
 }
 
@@ -150,6 +152,24 @@ impl Files {
         Ok(Response::new(pb::SendMessageResponse { number }))
     }
 
+    /// Handles `PeersService.MarkRead`.
+    pub async fn mark_read(
+        &self,
+        request: Request<pb::MarkReadRequest>,
+    ) -> Result<Response<pb::MarkReadResponse>, Status> {
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let group = Some(&message.group[..])
+            .filter(|group| !group.is_empty())
+            .map(user_name)
+            .transpose()?;
+        let marked = session
+            .tolerant()
+            .mark_read(&user_name(&message.from)?, group.as_ref(), message.number)
+            .await;
+        marked.map_err(|error| self.refused(&hash, &error))?;
+        Ok(Response::new(pb::MarkReadResponse {}))
+    }
+
     /// Handles `PeersService.ListMessages`.
     pub async fn list_messages(
         &self,
@@ -160,11 +180,20 @@ impl Files {
         let from = Some(&call.message.from[..]).filter(|from| !from.is_empty());
         let wanted = wanted.sent_by(from.map(user_name).transpose()?);
         let session = call.session.tolerant();
-        let inbox = session.inbox(&wanted).await;
+        let inbox = match (call.message.sent, from) {
+            (false, _) => session.inbox(&wanted).await,
+            (true, None) => session.sent_messages().await,
+            (true, Some(_)) => {
+                return Err(invalid("ARGUMENT_INVALID", "specify `sent` or `from`, not both"));
+            }
+        };
         let Inbox { messages, unknown, has_more: more, .. } =
             inbox.map_err(|error| self.refused(&call.hash, &error))?;
         let unknown = unknown.into_iter().map(|(name, count)| (name.to_string(), count)).collect();
-        let messages = messages.into_iter().map(message).collect();
+        let mut messages: Vec<_> = messages.into_iter().map(message).collect();
+        if call.message.sent {
+            messages.iter_mut().for_each(|it| it.to = std::mem::take(&mut it.group));
+        }
         Ok(Response::new(pb::ListMessagesResponse {
             messages,
             unknown,

@@ -7,9 +7,12 @@ use coffer_client::{
 };
 use coffer_model::name::{RemotePath, UserName};
 use coffer_model::object::Role;
-use coffer_proto::v1 as pb;
+use coffer_model::session::CertificateHash;
+use coffer_model::signing::PublicKey;
 use coffer_proto::v1::permissions_service_server::PermissionsService;
+use coffer_proto::{QUERIES_PER_READ, v1 as pb};
 use coffer_service::grpc::status::status;
+use futures_util::stream::{self, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{
@@ -60,6 +63,7 @@ fn shared_item(item: SharedItem) -> pb::SharedItem {
         until: item.until.map(|until| timestamp_ms(until.unix_ms())),
         since: Some(timestamp_ms(item.since.unix_ms())),
         group: item.group.map(|group| group.to_string()).unwrap_or_default(),
+        access: Vec::new(),
     }
 }
 
@@ -107,6 +111,38 @@ impl Files {
         let list = call.session.access(path).await;
         let list = list.map_err(|error| self.refused(&call.hash, &error))?;
         Ok(list.into_iter().map(grant).collect())
+    }
+
+    async fn shared_by_me(
+        &self,
+        hash: &CertificateHash,
+        session: &Session,
+        request: &pb::ListSharedRequest,
+    ) -> Result<pb::ListSharedResponse, Status> {
+        if !request.user.is_empty() {
+            return Err(invalid("ARGUMENT_INVALID", "specify `user` or `by_me`, not both"));
+        }
+        let shares = session.shared_by_me().await.map_err(|error| self.refused(hash, &error))?;
+        let (shares, next_page_token) =
+            page_by_path(shares, |it| &it.0, page_size(request.page_size), &request.page_token)?;
+        let items = stream::iter(shares).map(|(path, access)| async move {
+            // The admins of a home also see the lists of restricted items that they cannot open.
+            let kind =
+                session.stat(&path).await.map_or(pb::FileKind::Unspecified, |stat| kind(stat.kind));
+            pb::SharedItem {
+                path: path.exact(),
+                kind: kind.into(),
+                owner: path.home().map(ToString::to_string).unwrap_or_default(),
+                access: access.into_iter().map(grant).collect(),
+                ..Default::default()
+            }
+        });
+        let items = items.buffered(QUERIES_PER_READ).collect().await;
+        Ok(pb::ListSharedResponse {
+            items,
+            next_page_token,
+            verification_failures: verification_failures(session),
+        })
     }
 
     /// Changes a group, and returns its members and the access that a removed user keeps.
@@ -175,6 +211,42 @@ impl PermissionsService for Files {
         Ok(Response::new(pb::RotateKeysResponse { rotated, skipped }))
     }
 
+    async fn get_fingerprint(
+        &self,
+        request: Request<pb::GetFingerprintRequest>,
+    ) -> Result<Response<pb::GetFingerprintResponse>, Status> {
+        let call = self.admit(request).await?;
+        let keys = call.session.reported_key(&user_name(&call.message.user)?).await;
+        let (reported, trusted) = keys.map_err(|error| self.refused(&call.hash, &error))?;
+        Ok(Response::new(pb::GetFingerprintResponse {
+            fingerprint: hex::encode(reported.as_bytes()),
+            trusted_fingerprint: trusted.map(|key| hex::encode(key.as_bytes())).unwrap_or_default(),
+        }))
+    }
+
+    async fn accept_key(
+        &self,
+        request: Request<pb::AcceptKeyRequest>,
+    ) -> Result<Response<pb::AcceptKeyResponse>, Status> {
+        let call = self.admit(request).await?;
+        let (user, mut key) = (user_name(&call.message.user)?, [0; 32]);
+        let digits: String = call.message.fingerprint.split_whitespace().collect();
+        hex::decode_to_slice(digits, &mut key).map_err(|_| {
+            invalid("ARGUMENT_INVALID", "`fingerprint` must be 64 hexadecimal digits")
+        })?;
+        let accepted = call.session.accept_key(&user, Some(&PublicKey::from_bytes(key))).await;
+        accepted.map_err(|error| match error {
+            // A typing error is no evidence against the cluster.
+            ClientError::KeyChanged { .. } => {
+                let text =
+                    "the fingerprint is not that of the user's current key; nothing was changed";
+                status(Code::FailedPrecondition, "KEY_CHANGED", text, &[])
+            }
+            error => self.refused(&call.hash, &error),
+        })?;
+        Ok(Response::new(pb::AcceptKeyResponse {}))
+    }
+
     async fn share(
         &self,
         request: Request<pb::ShareRequest>,
@@ -233,6 +305,9 @@ impl PermissionsService for Files {
     ) -> Result<Response<pb::ListSharedResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let session = session.tolerant();
+        if message.by_me {
+            return self.shared_by_me(&hash, &session, &message).await.map(Response::new);
+        }
         let items = match &message.user[..] {
             "" => session.shared().await,
             user => session.shared_with(&user_name(user)?).await,

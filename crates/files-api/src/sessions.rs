@@ -4,18 +4,26 @@
 //! Open sessions are keys in memory. They are bounded in number, and dropped, which wipes their keys,
 //! at logout, when the cluster says that they are over, when nobody has used them for a while, and
 //! when they end.
+//!
+//! On the user's own machine, [`LocalLogin`] takes their place.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use coffer_client::{BearerToken, ClientError, CustodySession, Engine, Session, TokenCheck};
+use coffer_client::{
+    AccountOptions, BearerToken, ClientError, CustodySession, Engine, Registered, Session,
+    TokenCheck,
+};
+use coffer_model::name::UserName;
 use coffer_model::session::{CertificateHash, SESSION_MS_MAX};
+use coffer_service::grpc::status::status;
 use coffer_service::observe::audit::note;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::answers::{refusal, unauthenticated};
 use super::limits::Limits;
+use super::local_login::LocalLogin;
 
 /// How long a session stays open without a call.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
@@ -29,6 +37,14 @@ const SESSIONS_MAX: usize = 1024;
 pub(crate) struct Sessions {
     engine: Engine,
     open: Mutex<HashMap<CertificateHash, Open>>,
+    local: Option<LocalLogin>,
+}
+
+/// Where a login is made.
+pub(crate) enum Host<'a> {
+    Gateway,
+    /// With the console token that gets access to it.
+    Local(&'a LocalLogin, BearerToken),
 }
 
 struct Open {
@@ -51,8 +67,78 @@ impl Times {
 }
 
 impl Sessions {
-    pub(crate) fn new(engine: Engine) -> Self {
-        Self { engine, open: Mutex::new(HashMap::new()) }
+    pub(crate) fn new(engine: Engine, local: Option<LocalLogin>) -> Self {
+        Self { engine, open: Mutex::new(HashMap::new()), local }
+    }
+
+    pub(crate) const fn local(&self) -> Option<&LocalLogin> {
+        self.local.as_ref()
+    }
+
+    /// Admits a call that needs no login. On the user's machine it still needs a console token.
+    pub(crate) fn host<T>(&self, request: &Request<T>) -> Result<Host<'_>, Status> {
+        let Some(local) = &self.local else { return Ok(Host::Gateway) };
+        let token = bearer_token(request)?;
+        local.check(&token)?;
+        Ok(Host::Local(local, token))
+    }
+
+    /// A console token may not replace another user's login, unless it has access to that login.
+    pub(crate) async fn check_login_as(
+        &self,
+        host: &Host<'_>,
+        name: &UserName,
+    ) -> Result<(), Status> {
+        let Host::Local(local, token) = host else { return Ok(()) };
+        if let Some((id, session)) = local.current(&self.engine).await
+            && session.name() != name
+            && session.time_left_ms() > 0
+            && local.check(token)? != Some(id)
+        {
+            let text = "another user has logged in on this computer; press Enter in the terminal for a new link";
+            return Err(status(Code::FailedPrecondition, "REFUSED", text, &[]));
+        }
+        Ok(())
+    }
+
+    pub(crate) async fn login(
+        &self,
+        host: Host<'_>,
+        name: &UserName,
+        password: &str,
+    ) -> Result<CustodySession, ClientError> {
+        match host {
+            Host::Gateway => {
+                let begun = self.engine.login_in_custody(name, password).await?;
+                self.keep(&begun.token, begun.session.clone());
+                Ok(begun)
+            }
+            Host::Local(local, token) => {
+                let state = self.engine.login(name, password).await?;
+                let session = local.replace(&token, &self.engine, state).await?;
+                Ok(CustodySession { token, session })
+            }
+        }
+    }
+
+    /// Creates a user in the host's custody, and logs in.
+    pub(crate) async fn register(
+        &self,
+        host: Host<'_>,
+        name: &UserName,
+        password: &str,
+        invite: Option<Vec<u8>>,
+    ) -> Result<(Registered, Option<CustodySession>), ClientError> {
+        if let Host::Gateway = host {
+            let (registered, begun) =
+                self.engine.register_in_custody(name, password, invite).await?;
+            self.keep(&begun.token, begun.session.clone());
+            return Ok((registered, Some(begun)));
+        }
+        let options = AccountOptions { invite, ..AccountOptions::standard() };
+        let registered = self.engine.register(name, password, &options).await?;
+        // The recovery code exists only here, so a failed login must not fail the call.
+        Ok((registered, self.login(host, name, password).await.ok()))
     }
 
     /// How many sessions are open here, of how many.
@@ -73,6 +159,9 @@ impl Sessions {
         limits: &Limits,
     ) -> Result<(CertificateHash, Session), Status> {
         let token = bearer_token(request)?;
+        if let Some(local) = &self.local {
+            return local.session_of(&token, &self.engine).await;
+        }
         let hash = token.session();
         let session = match self.open_session(&token)? {
             Some(session) => session,
@@ -112,11 +201,6 @@ impl Sessions {
         Ok(Some(found.session.clone()))
     }
 
-    /// Keeps a session open that was begun here.
-    pub(crate) fn begun(&self, begun: &CustodySession) {
-        self.keep(&begun.token, begun.session.clone());
-    }
-
     fn keep(&self, token: &BearerToken, session: Session) {
         let now = Instant::now();
         let mut open = self.lock();
@@ -126,6 +210,25 @@ impl Sessions {
         }
         let kept = Open { session, check: token.check(), times: Times { opened: now, used: now } };
         open.insert(token.session(), kept);
+    }
+
+    /// A session that a call was already admitted with.
+    pub(crate) fn find(&self, hash: &CertificateHash) -> Option<Session> {
+        match &self.local {
+            Some(local) => local.find(hash),
+            None => self.lock().get(hash).map(|open| open.session.clone()),
+        }
+    }
+
+    /// The session of a download link, which counts as used.
+    pub(crate) async fn touch(&self, hash: &CertificateHash) -> Option<Session> {
+        if let Some(local) = &self.local {
+            return local.current(&self.engine).await.filter(|(id, _)| id == hash).map(|it| it.1);
+        }
+        let mut open = self.lock();
+        let found = open.get_mut(hash)?;
+        found.times.used = Instant::now();
+        Some(found.session.clone())
     }
 
     /// Forgets a session and its keys.

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use coffer_client::{ClientError, PieceStream, Report};
 use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
+use coffer_proto::v1 as pb;
 use coffer_service::grpc::caller::for_present_caller;
 use coffer_service::grpc::status::status;
 use coffer_service::observe::metrics::Metrics;
@@ -27,6 +28,7 @@ use tonic::{Code, Status};
 use super::answers::refusal;
 use super::digest::PassingDigest;
 use super::places::{Bounds, Place, Places, Queue};
+use super::random::random_bytes;
 
 /// How long an upload stays without a piece.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -74,6 +76,9 @@ impl Seat {
 
 struct Upload {
     owner: Owner,
+    name: String,
+    /// Bytes received.
+    bytes: u64,
     used: Instant,
     seat: Arc<Seat>,
     /// One call at a time.
@@ -125,6 +130,7 @@ impl Uploads {
     pub(crate) fn start<F>(
         &self,
         owner: Owner,
+        name: String,
         put: impl FnOnce(PieceStream) -> F,
     ) -> Result<String, Status>
     where
@@ -132,7 +138,8 @@ impl Uploads {
     {
         let of_session = self.of_sessions.enter(owner.session)?;
         let seat = Arc::new(Seat { of_user: self.of_users.enter(owner.user)?, of_session });
-        let id = new_id()?;
+        // It is no secret: an upload answers to its session only.
+        let id = hex::encode(random_bytes::<16>()?);
         let (pieces, coming) = mpsc::channel(1);
         let digest = PassingDigest::default();
         let (put, taken) = (put(digest.of(pieces_until_end(coming))), Arc::clone(&seat));
@@ -149,7 +156,10 @@ impl Uploads {
         {
             uploads.remove(&id);
         }
-        uploads.insert(id.clone(), Upload { owner, used: Instant::now(), seat, state });
+        uploads.insert(
+            id.clone(),
+            Upload { owner, name, bytes: 0, used: Instant::now(), seat, state },
+        );
         Ok(id)
     }
 
@@ -181,6 +191,9 @@ impl Uploads {
         if let Ok(room) = pieces.reserve().await {
             *next_offset += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
             room.send(Piece::Bytes(bytes));
+            if let Some(upload) = self.lock().get_mut(id) {
+                upload.bytes = *next_offset;
+            }
             return Ok(*next_offset);
         }
         let failed = failure(put.await);
@@ -234,9 +247,25 @@ impl Uploads {
         Ok(())
     }
 
-    /// Gives up all uploads of a session.
-    pub(crate) fn abort_of(&self, hash: &CertificateHash) {
-        self.lock().retain(|_, upload| upload.owner.session != *hash);
+    /// A session's uploads in progress.
+    pub(crate) fn transfers_of(&self, hash: &CertificateHash) -> Vec<pb::Transfer> {
+        let uploads = self.lock();
+        let open =
+            uploads.iter().filter(|(_, it)| it.owner.session == *hash && it.seat.of_user.is_held());
+        let transfer = |(id, upload): (&String, &Upload)| pb::Transfer {
+            id: id.clone(),
+            upload: true,
+            name: upload.name.clone(),
+            state: pb::transfer::State::Running.into(),
+            bytes: upload.bytes,
+            ..Default::default()
+        };
+        open.map(transfer).collect()
+    }
+
+    /// Gives up all uploads of some sessions.
+    pub(crate) fn abort_of(&self, is_over: impl Fn(&CertificateHash) -> bool) {
+        self.lock().retain(|_, upload| !is_over(&upload.owner.session));
     }
 
     /// Gives up what nobody has added to for a while.
@@ -308,15 +337,6 @@ fn ended(state: &State) -> Status {
     }
 }
 
-/// A random name. It is no secret: an upload answers to its session only.
-fn new_id() -> Result<String, Status> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|_| {
-        status(Code::Internal, "NO_RANDOMNESS", "cannot get random bytes from the system", &[])
-    })?;
-    Ok(hex::encode(bytes))
-}
-
 #[cfg(test)]
 #[expect(clippy::unwrap_used)]
 mod tests {
@@ -355,8 +375,8 @@ mod tests {
         for number in 0..OF_SESSION.one * 3 {
             let fails = number % 2 == 1;
             let id = match fails {
-                false => uploads.start(alice, count).unwrap(),
-                true => uploads.start(alice, refuse).unwrap(),
+                false => uploads.start(alice, String::new(), count).unwrap(),
+                true => uploads.start(alice, String::new(), refuse).unwrap(),
             };
             let finished = uploads.finish(&alice.session, &id, None).await;
             assert_eq!(finished.is_err(), fails);
@@ -379,16 +399,19 @@ mod tests {
         let mut ids = Vec::new();
         for session in 0..u8::try_from(OF_USER.one / OF_SESSION.one).unwrap() {
             for _ in 0..OF_SESSION.one {
-                ids.push(uploads.start(owner(1, session), count).unwrap());
+                ids.push(uploads.start(owner(1, session), String::new(), count).unwrap());
             }
-            let refused = uploads.start(owner(1, session), count).unwrap_err();
+            let refused = uploads.start(owner(1, session), String::new(), count).unwrap_err();
             assert_eq!(reason_of(&refused).unwrap().code, "OVERLOADED");
         }
         let next = owner(1, 100);
-        assert!(uploads.start(next, count).is_err(), "another session of the same user");
-        uploads.start(owner(2, 101), count).unwrap();
+        assert!(
+            uploads.start(next, String::new(), count).is_err(),
+            "another session of the same user"
+        );
+        uploads.start(owner(2, 101), String::new(), count).unwrap();
         uploads.abort(&owner(1, 0).session, &ids[0]).unwrap();
-        uploads.start(next, count).unwrap();
+        uploads.start(next, String::new(), count).unwrap();
     }
 
     /// Goal: what is remembered of uploads that have ended is bounded, and who makes many does not push out what others
@@ -397,11 +420,11 @@ mod tests {
     async fn what_is_remembered_is_bounded() {
         let uploads = Uploads::new();
         let (alice, bob) = (owner(1, 1), owner(2, 2));
-        let of_bob = uploads.start(bob, count).unwrap();
+        let of_bob = uploads.start(bob, String::new(), count).unwrap();
         uploads.finish(&bob.session, &of_bob, None).await.unwrap();
         let mut first = None;
         for _ in 0..OF_USER.all + ENDED_MAX {
-            let id = uploads.start(alice, count).unwrap();
+            let id = uploads.start(alice, String::new(), count).unwrap();
             uploads.finish(&alice.session, &id, None).await.unwrap();
             first.get_or_insert(id);
         }
