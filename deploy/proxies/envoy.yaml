@@ -33,10 +33,12 @@ static_resources:
                       domains: ["*"]
                       routes:
                         - match: {prefix: /}
-                          route: {cluster: coffer, timeout: 0s}
+                          # Uploads and download links exist in one gateway only.
+                          route: {cluster: coffer, timeout: 0s, hash_policy: [{connection_properties: {source_ip: true}}]}
   clusters:
     - name: coffer
       type: STRICT_DNS
+      lb_policy: RING_HASH
       connect_timeout: 3s
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:

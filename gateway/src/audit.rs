@@ -1,20 +1,107 @@
-//! The audit log: questions are passed on to the metadata members, which have it, and what this gateway refuses is brought
-//! there.
+//! The audit log and findings. Calls with a bearer token go to the files API, and all others to the metadata members. The
+//! gateway also delivers its own audit events to them.
 
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use coffer_files_api::Files;
 use coffer_model::encoding::encode;
 use coffer_proto::internal::AppendEventsRequest;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::audit_service_server::AuditService;
 use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::status::status;
 use coffer_service::observe::audit::{Batch, Outbox};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use crate::members::Members;
+use crate::peers::has_token;
+
+/// The audit service of a gateway.
+pub(crate) struct AuditCalls {
+    pub(crate) members: Arc<Members>,
+    pub(crate) files: Arc<Files>,
+}
+
+#[tonic::async_trait]
+impl AuditService for AuditCalls {
+    async fn list_events(
+        &self,
+        request: Request<pb::ListEventsRequest>,
+    ) -> Result<Response<pb::ListEventsResponse>, Status> {
+        if has_token(&request) && request.get_ref().signature.is_none() {
+            return self.files.list_events(request).await;
+        }
+        let pb::ListEventsRequest { path, decision, newest_first, .. } = request.get_ref();
+        needs_token(!path.is_empty() || !decision.is_empty() || *newest_first)?;
+        self.members.list_events(request).await
+    }
+
+    async fn list_findings(
+        &self,
+        request: Request<pb::ListFindingsRequest>,
+    ) -> Result<Response<pb::ListFindingsResponse>, Status> {
+        if has_token(&request) && request.get_ref().administrator.is_none() {
+            return self.files.list_findings(request).await;
+        }
+        self.members.list_findings(request).await
+    }
+
+    async fn expect_finding(
+        &self,
+        request: Request<pb::ExpectFindingRequest>,
+    ) -> Result<Response<pb::ExpectFindingResponse>, Status> {
+        self.members.expect_finding(request).await
+    }
+
+    async fn watch_file(
+        &self,
+        request: Request<pb::WatchFileRequest>,
+    ) -> Result<Response<pb::WatchFileResponse>, Status> {
+        if has_token(&request) {
+            return self.files.watch_file(request).await;
+        }
+        needs_token(!request.get_ref().path.is_empty())?;
+        self.members.watch_file(request).await
+    }
+
+    async fn list_watched_files(
+        &self,
+        request: Request<pb::ListWatchedFilesRequest>,
+    ) -> Result<Response<pb::ListWatchedFilesResponse>, Status> {
+        self.members.list_watched_files(request).await
+    }
+
+    async fn unwatch_file(
+        &self,
+        request: Request<pb::UnwatchFileRequest>,
+    ) -> Result<Response<pb::UnwatchFileResponse>, Status> {
+        self.members.unwatch_file(request).await
+    }
+
+    async fn report_finding(
+        &self,
+        request: Request<pb::ReportFindingRequest>,
+    ) -> Result<Response<pb::ReportFindingResponse>, Status> {
+        self.members.report_finding(request).await
+    }
+}
+
+/// Rejects fields that members do not understand. A path must not reach them either.
+fn needs_token(has_such_field: bool) -> Result<(), Status> {
+    if !has_such_field {
+        return Ok(());
+    }
+    let text = "`path`, `decision` and `newest_first` need the header `authorization: Bearer <token>`; log in first";
+    Err(status(Code::Unauthenticated, "TOKEN_REQUIRED", text, &[]))
+}
+
+fn client(channel: Channel) -> AuditServiceClient<Channel> {
+    AuditServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}
 
 #[tonic::async_trait]
 impl AuditService for Members {
@@ -23,11 +110,55 @@ impl AuditService for Members {
         request: Request<pb::ListEventsRequest>,
     ) -> Result<Response<pb::ListEventsResponse>, Status> {
         let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| {
-            let client = AuditServiceClient::new(channel);
-            client.max_decoding_message_size(MESSAGE_BYTES_MAX).list_events(passed.request()).await
-        })
-        .await
+        self.ask(async |channel| client(channel).list_events(passed.request()).await).await
+    }
+
+    async fn list_findings(
+        &self,
+        request: Request<pb::ListFindingsRequest>,
+    ) -> Result<Response<pb::ListFindingsResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).list_findings(passed.request()).await).await
+    }
+
+    async fn expect_finding(
+        &self,
+        request: Request<pb::ExpectFindingRequest>,
+    ) -> Result<Response<pb::ExpectFindingResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).expect_finding(passed.request()).await).await
+    }
+
+    async fn watch_file(
+        &self,
+        request: Request<pb::WatchFileRequest>,
+    ) -> Result<Response<pb::WatchFileResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).watch_file(passed.request()).await).await
+    }
+
+    async fn list_watched_files(
+        &self,
+        request: Request<pb::ListWatchedFilesRequest>,
+    ) -> Result<Response<pb::ListWatchedFilesResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).list_watched_files(passed.request()).await).await
+    }
+
+    async fn unwatch_file(
+        &self,
+        request: Request<pb::UnwatchFileRequest>,
+    ) -> Result<Response<pb::UnwatchFileResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).unwatch_file(passed.request()).await).await
+    }
+
+    async fn report_finding(
+        &self,
+        request: Request<pb::ReportFindingRequest>,
+    ) -> Result<Response<pb::ReportFindingResponse>, Status> {
+        let passed = self.pass_on_any(request)?;
+        self.ask(async |channel| client(channel).report_finding(passed.request()).await).await
     }
 }
 

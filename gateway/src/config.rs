@@ -38,8 +38,10 @@ pub struct Config {
     pub audit_log: Option<PathBuf>,
     /// `trusted_proxies`: Networks (CIDR) of HTTP proxies whose `x-forwarded-for` header is trusted.
     pub trusted_proxies: Vec<Network>,
-    /// `web_origins`: Browser origins allowed to use gRPC-Web. Empty disables gRPC-Web.
+    /// `web_origins`: Browser origins allowed to use gRPC-Web. The console needs no entry.
     pub web_origins: Vec<Origin>,
+    /// `console`: Serves the web console to users in gateway custody.
+    pub console: bool,
     /// `announce`: Address to announce on the local network by multicast DNS.
     pub announce: Option<String>,
 }
@@ -62,6 +64,7 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
         trusted_proxies: reader
             .list_of_parsed("trusted_proxies", "a list of networks, such as [\"10.0.0.0/8\"]"),
         web_origins: reader.list_of_parsed("web_origins", WEB_ORIGINS),
+        console: reader.bool_or("console", false),
         announce: reader.optional_host_port("announce"),
     })
 }

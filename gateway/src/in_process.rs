@@ -12,7 +12,6 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_server::AdminService;
 use coffer_proto::v1::audit_service_server::AuditService;
 use coffer_proto::v1::chunk_service_server::ChunkService;
-use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::v1::login_service_server::LoginService;
 use coffer_service::grpc::status::{reason_of, status};
@@ -270,6 +269,30 @@ impl Transport for InProcess {
         request: pb::ListEventsRequest,
     ) -> Answer<'a, pb::ListEventsResponse> {
         Box::pin(self.call(session, request, |request| self.members.list_events(request)))
+    }
+
+    fn list_findings<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        request: pb::ListFindingsRequest,
+    ) -> Answer<'a, pb::ListFindingsResponse> {
+        Box::pin(self.call(session, request, |request| self.members.list_findings(request)))
+    }
+
+    fn watch_file<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::WatchFileRequest,
+    ) -> Answer<'a, pb::WatchFileResponse> {
+        Box::pin(self.call(Some(session), request, |request| self.members.watch_file(request)))
+    }
+
+    fn report_finding<'a>(
+        &'a self,
+        session: &'a Credentials,
+        request: pb::ReportFindingRequest,
+    ) -> Answer<'a, pb::ReportFindingResponse> {
+        Box::pin(self.call(Some(session), request, |request| self.members.report_finding(request)))
     }
 
     fn peers(&self) -> Option<&dyn PeersTransport> {

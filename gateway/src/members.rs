@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use coffer_model::descriptor::Member;
 use coffer_model::session::{PROOF_EXPIRED, PROOF_HEADER};
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
@@ -389,9 +388,8 @@ impl LoginService for Members {
     }
 }
 
-#[tonic::async_trait]
-impl ClusterService for Members {
-    async fn get_descriptor(
+impl Members {
+    pub(crate) async fn get_descriptor(
         &self,
         request: Request<pb::GetDescriptorRequest>,
     ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
@@ -400,7 +398,7 @@ impl ClusterService for Members {
             .await
     }
 
-    async fn get_status(
+    pub(crate) async fn get_status(
         &self,
         request: Request<pb::GetStatusRequest>,
     ) -> Result<Response<pb::GetStatusResponse>, Status> {

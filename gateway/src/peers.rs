@@ -44,7 +44,7 @@ fn client(channel: Channel) -> PeersServiceClient<Channel> {
 }
 
 /// Whether a call is of a user whose keys are opened here.
-fn has_token<M>(request: &Request<M>) -> bool {
+pub(crate) fn has_token<M>(request: &Request<M>) -> bool {
     request.metadata().contains_key("authorization")
 }
 
@@ -201,5 +201,12 @@ impl PeersService for PeerCalls {
         request: Request<pb::ListMessagesRequest>,
     ) -> Result<Response<pb::ListMessagesResponse>, Status> {
         self.files.list_messages(request).await
+    }
+
+    async fn mark_read(
+        &self,
+        request: Request<pb::MarkReadRequest>,
+    ) -> Result<Response<pb::MarkReadResponse>, Status> {
+        self.files.mark_read(request).await
     }
 }

@@ -10,6 +10,7 @@ use coffer_model::descriptor::{DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode};
 use coffer_model::id::ClusterId;
 use coffer_proto::MESSAGE_BYTES_MAX;
+use coffer_proto::v1::account_service_server::AccountServiceServer;
 use coffer_proto::v1::admin_service_server::AdminServiceServer;
 use coffer_proto::v1::audit_service_server::AuditServiceServer;
 use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
@@ -19,9 +20,10 @@ use coffer_proto::v1::files_service_server::FilesServiceServer;
 use coffer_proto::v1::login_service_server::LoginServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
 use coffer_proto::v1::permissions_service_server::PermissionsServiceServer;
+use coffer_proto::v1::transfer_service_server::TransferServiceServer;
 use coffer_service::grpc::channel::ChannelError;
 use coffer_service::grpc::pieces::InPieces;
-use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::server::{GrpcServer, Pages, ServerLimits, ServerStats};
 use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
 use coffer_service::observe::audit::Collect;
 use coffer_service::process::health::{self, Health};
@@ -31,7 +33,7 @@ use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
 use tokio::net::TcpListener;
 use tonic::server::NamedService;
 use tonic::service::Routes;
-use tower::{Layer, ServiceBuilder};
+use tower::{Layer, ServiceBuilder, ServiceExt};
 
 use crate::audit;
 use crate::authenticator::Authenticator;
@@ -101,6 +103,7 @@ pub enum Error {
 
 /// What is served here. Health can be asked for by each of these names.
 const SERVICES: &[&str] = &[
+    AccountServiceServer::<Files>::NAME,
     AdminServiceServer::<Members>::NAME,
     AuditServiceServer::<Members>::NAME,
     ChunkServiceServer::<Chunks>::NAME,
@@ -110,6 +113,7 @@ const SERVICES: &[&str] = &[
     LoginServiceServer::<Members>::NAME,
     PeersServiceServer::<PeerCalls>::NAME,
     PermissionsServiceServer::<Files>::NAME,
+    TransferServiceServer::<Files>::NAME,
 ];
 
 /// Calls by which people's machines say again and again that they are there.
@@ -211,7 +215,8 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     chunks.show_in(&metrics);
     let chunks = Arc::new(chunks);
     let (of_members, of_chunks) = (Arc::clone(&members), Arc::clone(&chunks));
-    let files = Arc::new(Files::new(engine(cluster_id, signed, of_members, of_chunks), files));
+    let engine = engine(cluster_id, signed, of_members, of_chunks);
+    let files = Arc::new(Files::at_gateway(engine, files, config.console));
     files.show_in(&metrics);
     shutdown.spawn("wipe idle sessions", Arc::clone(&files).sweep(shutdown.clone()));
     let directory = DirectoryServiceServer::from_arc(Arc::clone(&members))
@@ -219,6 +224,13 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let permissions = PermissionsServiceServer::from_arc(Arc::clone(&files));
     let peers = PeerCalls::new(Arc::clone(&members), Arc::clone(&files), shutdown.clone());
+    let audit = audit::AuditCalls { members: Arc::clone(&members), files: Arc::clone(&files) };
+    let account = AccountServiceServer::from_arc(Arc::clone(&files));
+    let transfers = TransferServiceServer::from_arc(Arc::clone(&files));
+    let pages = config.console.then(|| {
+        let watched = watch.layer(coffer_console::pages(Arc::clone(&files)));
+        Pages::new(watched.map_request(coffer_console::hide_link))
+    });
     let files = FilesServiceServer::from_arc(files)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -230,16 +242,15 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .add_service(directory)
         .add_service(chunks)
         .add_service(files)
+        .add_service(account)
+        .add_service(transfers)
         .add_service(permissions)
         .add_service(PeersServiceServer::new(peers))
         .add_service(reflection().build_v1().map_err(Error::Reflection)?)
         .add_service(reflection().build_v1alpha().map_err(Error::Reflection)?)
         .add_service(LoginServiceServer::from_arc(Arc::clone(&members)))
         .add_service(AdminServiceServer::from_arc(Arc::clone(&members)))
-        .add_service(
-            AuditServiceServer::from_arc(Arc::clone(&members))
-                .max_encoding_message_size(MESSAGE_BYTES_MAX),
-        )
+        .add_service(AuditServiceServer::new(audit).max_encoding_message_size(MESSAGE_BYTES_MAX))
         .add_service(ClusterServiceServer::new(ClusterCalls::new(members, process)));
     let routes = ServiceBuilder::new().map_response(explained).service(routes);
     tracing::info!(address = %config.listen, cluster = %cluster_id, "gateway serving");
@@ -248,6 +259,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     GrpcServer::new(tls, limits)
         .with_stats(stats)
         .with_web(config.web_origins)
+        .with_pages(pages)
         .serve(listener, watch.layer(routes), shutdown.token())
         .await
         .map_err(Error::Serve)?;

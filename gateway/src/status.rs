@@ -39,6 +39,14 @@ impl ClusterService for ClusterCalls {
         status.gateway = Some(told(&self.process.latest(), status.clock_ms));
         Ok(answer)
     }
+
+    async fn get_health(
+        &self,
+        request: Request<pb::GetHealthRequest>,
+    ) -> Result<Response<pb::GetHealthResponse>, Status> {
+        let status = self.get_status(request.map(|_| pb::GetStatusRequest {})).await?;
+        Ok(status.map(coffer_health::report))
+    }
 }
 
 /// What is told of a process, beside a leader whose clock said `leader_clock_ms` just now; 0 if it did not tell.
