@@ -12,6 +12,7 @@ pub(crate) mod help;
 pub(crate) mod history;
 pub(crate) mod manual;
 pub(crate) mod peers;
+pub(crate) mod security;
 #[cfg(feature = "server")]
 pub(crate) mod server;
 pub(crate) mod sharing;
@@ -37,7 +38,6 @@ use crate::command::admin::{
     AdminArgs, AdminCommand, CaCommand, LayoutCommand, MemberCommand, NodeCommand, OrderCommand,
     VolumeRole,
 };
-use crate::command::cluster::audit::AuditCommand;
 use crate::command::files::check::Check;
 use crate::command::files::cp::Cp;
 use crate::command::files::du::Du;
@@ -45,19 +45,26 @@ use crate::command::files::find::Find;
 use crate::command::files::get::{Cat, Get};
 use crate::command::files::ls::Ls;
 use crate::command::files::mkdir::Mkdir;
+use crate::command::files::mount::MountArgs;
 use crate::command::files::mv::Mv;
 use crate::command::files::put::Put;
 use crate::command::files::rm::Rm;
 use crate::command::files::stat::Stat;
 use crate::command::files::sync::Sync;
 use crate::command::files::tree::Tree;
+use crate::command::history::purge::Purge;
 use crate::command::history::restore::Restore;
+use crate::command::history::retention::RetentionCommand;
 use crate::command::history::trash::Trash;
 use crate::command::history::versions::Versions;
 use crate::command::peers::list::Peers;
 use crate::command::peers::messages::{InboxArgs, Receive, Send};
 use crate::command::peers::peer::Peer;
 use crate::command::peers::publish::{Publish, Search, Unpublish};
+use crate::command::security::alerts::Alerts;
+use crate::command::security::assess::Assess;
+use crate::command::security::audit::AuditCommand;
+use crate::command::security::detect::Detect;
 use crate::command::sharing::access::Access;
 use crate::command::sharing::group::GroupCommand;
 use crate::command::sharing::rotate_keys::RotateKeys;
@@ -128,6 +135,16 @@ pub(crate) enum Command {
     /// update and `-` to delete (with --delete). Entries are compared by type, size, mode and modification time.
     /// Use `coffer restore` to recover deleted remote files.
     Sync(Sync),
+    /// Mount a remote directory as a local folder
+    ///
+    /// Runs until you press Ctrl-C or run `fusermount3 -u DIR`. A file is stored when `close` or `fsync` returns.
+    /// Earlier states are in DIR/.coffer-at/TIME. Needs FUSE.
+    Mount(MountArgs),
+    /// Open the web console in a browser
+    ///
+    /// Serves the console on 127.0.0.1 until you press Ctrl-C. It shares your login with the other commands, and encrypts
+    /// on this machine. If you are not logged in, pass --server and register or log in on the page.
+    Console(account::console::ConsoleArgs),
     /// Write files to standard output
     Cat(Cat),
     /// List directory contents
@@ -138,13 +155,13 @@ pub(crate) enum Command {
     ///
     /// The search runs on this machine. Servers never see names or patterns.
     Find(Find),
-    /// Show directory sizes, counting current versions only
+    /// Show directory sizes, and with --versions what history costs
     Du(Du),
     /// Show used and free space on the servers
     Df,
     /// Show your usage and quota, or set quotas
     ///
-    /// Usage includes previous versions, and deleted files until the retention period ends.
+    /// Usage includes previous versions, and deleted files until they are purged. `coffer purge` frees both.
     #[command(disable_help_subcommand = true)]
     Quota {
         /// Show the usage and quota of this group instead; you must be a member
@@ -167,6 +184,21 @@ pub(crate) enum Command {
     /// Query the audit log
     #[command(subcommand)]
     Audit(AuditCommand),
+    /// List security findings, and manage decoy files
+    ///
+    /// You see the findings about your account and your files. Administrators see all of them with --admin-key.
+    /// Findings block nobody.
+    Alerts(Alerts),
+    /// Search saved audit logs for attacks
+    ///
+    /// Applies the cluster's detection rules, without contacting a cluster. Pass the logs of all metadata members: each
+    /// has the events from the periods in which it was the leader. Damaged lines are reported and skipped.
+    Detect(Detect),
+    /// Measure the detection rules on generated traffic
+    ///
+    /// Replays generated attacks and normal weeks in memory, and reports what was found, what was missed, and the false
+    /// alarms. It reads no real data.
+    Assess(Assess),
     /// Create and manage groups of users
     #[command(subcommand)]
     Group(GroupCommand),
@@ -226,6 +258,15 @@ pub(crate) enum Command {
     /// Includes files that were deleted or replaced at this path.
     #[command(visible_alias = "history")]
     Versions(Versions),
+    /// Permanently remove the trash and previous versions of a path
+    ///
+    /// Frees quota and disk space. Current files are never removed. Shows how much would go, then asks for
+    /// confirmation and your password. The purge starts after a hold, by default 24 hours, and can be cancelled until
+    /// then. Anything that is changed, moved or restored in the meantime keeps that part of its history.
+    Purge(Purge),
+    /// Set how long a directory keeps versions and deleted items
+    #[command(subcommand)]
+    Retention(RetentionCommand),
     /// Show cluster health, capacity and servers
     Status,
     /// Run diagnostics and suggest fixes
@@ -345,6 +386,8 @@ impl Command {
             Self::Put(args) => args.run(&console).await,
             Self::Get(args) => args.run(&console).await,
             Self::Sync(args) => args.run(&console).await,
+            Self::Mount(args) => args.run(&console).await,
+            Self::Console(args) => args.run(&console).await,
             Self::Cat(args) => args.run(&console).await,
             Self::Ls(args) => args.run(&console).await,
             Self::Tree(args) => args.run(&console).await,
@@ -365,6 +408,9 @@ impl Command {
             Self::Access(args) => args.run(&console).await,
             Self::Shared(args) => args.run(&console).await,
             Self::Audit(command) => command.run(&console).await,
+            Self::Alerts(args) => args.run(&console).await,
+            Self::Detect(args) => args.run(&console),
+            Self::Assess(args) => args.run(&console),
             Self::Group(command) => command.run(&console).await,
             Self::Discover => peers::discover::run(&console).await,
             Self::Peer(args) => args.run(&console).await,
@@ -382,6 +428,8 @@ impl Command {
             Self::Rm(args) => args.run(&console).await,
             Self::Restore(args) => args.run(&console).await,
             Self::Trash(args) => args.run(&console).await,
+            Self::Purge(args) => args.run(&console).await,
+            Self::Retention(command) => command.run(&console).await,
             Self::Versions(args) => args.run(&console).await,
             Self::Status => console.status().await,
             Self::Doctor { quiet } => console.doctor(quiet).await,

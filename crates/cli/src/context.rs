@@ -1,14 +1,19 @@
 //! What all commands share: the options, the session of this machine's user, and how results are shown.
 
+pub(crate) mod login;
+pub(crate) mod web;
+
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result};
 use coffer_client::{
-    Authority, ClientError, Endpoint, Engine, HomeUsage, Reach, Session, SessionFile, StateDir,
+    Authority, ClientError, Endpoint, Engine, HomeUsage, Reach, Session, SessionFile, SessionState,
+    StateDir,
 };
 use coffer_proto::v1::GetStatusResponse;
 use serde_json::Value;
 
+use self::login::StayLoggedIn;
 use crate::ui::args::Global;
 use crate::ui::output::{self, bytes_text, time_text};
 
@@ -30,6 +35,8 @@ impl SkipReport {
                 output::report(&error.into());
             }
         }
+        let session = session.clone();
+        tokio::spawn(async move { report_suspicions(&session).await });
     }
 }
 
@@ -38,11 +45,16 @@ impl Console {
         SessionFile::standard(&self.global.session)
     }
 
-    pub(crate) fn session(&self) -> Result<Session, ClientError> {
+    pub(crate) fn session_state(&self) -> Result<SessionState, ClientError> {
         let mut state = self.file()?.load()?;
         if let Some(server) = self.global.server.as_deref().filter(|it| *it != state.server()) {
             state.reach(server, self.global.server_name.as_deref());
         }
+        Ok(state)
+    }
+
+    pub(crate) fn session(&self) -> Result<Session, ClientError> {
+        let state = self.session_state()?;
         let session = Session::resume_by(state, &StateDir::standard()?, self.global.path.into())?;
         session.limit_bandwidth(self.global.bwlimit.unwrap_or(0));
         Ok(session)
@@ -68,6 +80,9 @@ impl Console {
             "cannot save local state, so nothing was done; set XDG_STATE_HOME to a writable directory",
         )?;
         let done = with_figures(&session, work(&session).await).await;
+        if let Some(warning) = session.ransomware_warning().await {
+            output::warn_of_ransomware(&warning);
+        }
         // What was seen is remembered also when the command failed.
         let saved = session.save_marks().await;
         session.settle().await;
@@ -76,6 +91,10 @@ impl Console {
         // The last skipped item becomes the command's error, unless the command has its own.
         let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
         skipped.into_iter().for_each(|error| output::report(&error.into()));
+        if let Some(error) = done.as_ref().err().and_then(anyhow::Error::downcast_ref) {
+            output::note_suspicion(error);
+        }
+        report_suspicions(&session).await;
         done?;
         match saved {
             // What was to be done is done.
@@ -86,6 +105,19 @@ impl Console {
             }
             saved => Ok(saved?),
         }
+    }
+
+    /// The same for work that may outlast the login.
+    pub(crate) async fn in_long_session(
+        &self,
+        login: &StayLoggedIn,
+        work: impl AsyncFnOnce(&Session) -> Result<()>,
+    ) -> Result<()> {
+        self.in_session(async |session| {
+            login.check(self, session).await?;
+            login.during(self, session, work(session)).await
+        })
+        .await
     }
 
     /// The cluster that `--server` names, without a session.
@@ -149,6 +181,13 @@ impl Console {
     }
 }
 
+/// Tells the cluster about the failed verifications that the user was told about.
+async fn report_suspicions(session: &Session) {
+    for suspicion in output::take_suspicions() {
+        session.report(suspicion).await;
+    }
+}
+
 /// Where a quota is used up, says how much it is, as far as the cluster can be asked.
 pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
     let Err(error) = done else { return Ok(()) };
@@ -171,7 +210,7 @@ fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
     format!(
         "{files} use {} of {allowed}, and this write would exceed the quota; deleted files count until they are \
-         purged, {} after deletion",
+         purged, {} after deletion; `coffer purge` frees space sooner",
         bytes_text(usage.used_bytes),
         time_text(retention_ms)
     )

@@ -5,7 +5,6 @@
 mod bench;
 mod command;
 mod context;
-mod health;
 mod provision;
 #[cfg(feature = "server")]
 mod server;

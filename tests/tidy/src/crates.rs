@@ -7,6 +7,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/model", ""),
     ("crates/crypto", ""),
     ("crates/metadata-core", ""),
+    ("crates/detect", ""),
     ("crates/discovery", ""),
     ("crates/kubernetes", ""),
     ("crates/service", ""),
@@ -17,17 +18,21 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/tickets", "proto service"),
     ("crates/authority", "proto service join metadata-core"),
     ("storage-node", "proto service join tickets"),
-    ("metadata-raft", "proto service join login metadata-core"),
+    ("metadata-raft", "proto service detect join login metadata-core"),
     ("crates/client", "proto service crypto replication"),
-    ("crates/files-api", "proto service client"),
+    ("crates/health", "proto service"),
+    ("crates/files-api", "proto service client health"),
+    ("crates/console", "proto service files-api"),
+    ("crates/mount", "service client"),
     ("crates/peer", "proto service client discovery tickets"),
-    ("gateway", "proto service client discovery files-api replication"),
+    ("gateway", "proto service client console discovery files-api health replication"),
 ];
 
 /// Third-party crates that some of ours must not use.
 const FORBIDDEN: &[(&str, &str)] = &[
     ("crates/model", "tokio tonic prost rand getrandom"),
     ("crates/crypto", "tokio tonic"),
+    ("crates/detect", "tokio tonic rand getrandom"),
     ("crates/metadata-core", "tokio tonic openraft rand getrandom"),
     ("crates/client", "openraft rocksdb"),
 ];

@@ -11,12 +11,12 @@ type Layered = (&'static str, &'static str, Option<(&'static str, &'static str)>
 const LAYERS: &[Layered] = &[
     (
         "crates/client/src",
-        "types util local transport metadata chunk session namespace history file tree peer admin account lib",
+        "types util local transport metadata chunk session namespace history file inodes tree peer admin account lib",
         Some(("Session", "session")),
     ),
     (
         "crates/cli/src",
-        "ui context health provision server bench command traced main",
+        "ui context provision server bench command traced main",
         Some(("Console", "console")),
     ),
     (

@@ -25,7 +25,7 @@ fn sources(dirs: &[&str]) -> Vec<PathBuf> {
     while let Some(dir) = pending.pop() {
         for entry in std::fs::read_dir(root().join(&dir)).unwrap().map(Result::unwrap) {
             let path = dir.join(entry.file_name());
-            if entry.path().is_dir() {
+            if entry.path().is_dir() && entry.file_name() != "node_modules" {
                 pending.push(path);
             } else if path.extension().is_some_and(|it| it == "rs") {
                 found.push(path);

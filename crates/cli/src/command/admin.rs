@@ -172,6 +172,11 @@ impl<'a> Operator<'a> {
         Ok(Self { global, dir, machines, key, cluster, sign_to: None })
     }
 
+    /// The administrator's key.
+    pub(crate) const fn key(&self) -> &ProcessKey {
+        &self.key
+    }
+
     /// Lines of the cluster's audit log, of everybody.
     pub(crate) async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>> {
         Ok(self.cluster.audit_events(&self.key, query).await?)

@@ -1,6 +1,5 @@
 //! Commands that report the cluster's state.
 
-pub(crate) mod audit;
 pub(crate) mod df;
 pub(crate) mod doctor;
 pub(crate) mod status;

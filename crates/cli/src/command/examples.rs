@@ -21,6 +21,15 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "mount",
+        &[
+            "coffer mount ~/Coffer",
+            "coffer mount ~/team /team",
+            "coffer mount --at yesterday ~/old",
+        ],
+    ),
+    ("console", &["coffer console", "coffer console --server files.example.org:7420 --ca ca.pem"]),
+    (
         "get",
         &[
             "coffer get /alice/docs/report.pdf",
@@ -55,6 +64,24 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("access", &["coffer access /alice/docs", "coffer access --user bob"]),
     ("shared", &["coffer shared"]),
     ("audit log", &["coffer audit log /alice/docs", "coffer audit log --denied"]),
+    (
+        "alerts",
+        &[
+            "coffer alerts",
+            "coffer alerts --admin-key coffer-admin",
+            "coffer alerts 5f0c21aa90b3 --save evidence.jsonl",
+        ],
+    ),
+    ("alerts expect", &["coffer alerts expect 5f0c21aa90b3 --for 90d --admin-key coffer-admin"]),
+    ("alerts watch", &["coffer alerts watch /alice/old/passwords.txt"]),
+    (
+        "detect",
+        &[
+            "coffer detect /var/lib/coffer/metadata/audit",
+            "coffer detect member-1.jsonl member-2.jsonl.zst",
+        ],
+    ),
+    ("assess", &["coffer assess", "coffer assess --mass-read-files 2000 --seed 4711"]),
     ("group create", &["coffer group create team"]),
     ("group add", &["coffer group add team bob carol"]),
     ("discover", &["coffer discover"]),
@@ -79,6 +106,24 @@ const EXAMPLES: &[(&str, &[&str])] = &[
             "coffer restore --at yesterday /alice/docs",
         ],
     ),
+    (
+        "purge",
+        &[
+            "coffer purge /alice/downloads",
+            "coffer purge --trash /alice",
+            "coffer purge --list",
+            "coffer purge --cancel /alice",
+        ],
+    ),
+    ("retention list", &["coffer retention list"]),
+    (
+        "retention set",
+        &[
+            "coffer retention set /alice/docs daily:1y,weekly:forever",
+            "coffer retention set /alice/build none",
+        ],
+    ),
+    ("retention unset", &["coffer retention unset /alice/docs"]),
     ("trash", &["coffer trash /alice"]),
     ("versions", &["coffer versions /alice/notes.txt"]),
     ("check", &["coffer check /alice"]),
@@ -90,6 +135,8 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         &["coffer cluster init --machine a=10.0.0.1 --machine b=10.0.0.2 --machine c=10.0.0.3"],
     ),
     ("cluster add-machine", &["coffer cluster add-machine d=10.0.0.4"]),
+    ("cluster set purge-hold", &["coffer cluster set purge-hold 3d"]),
+    ("cluster set retention-rule", &["coffer cluster set retention-rule daily:1y"]),
     ("cluster set retention", &["coffer cluster set retention 30d"]),
     ("cluster auto-replace", &["coffer cluster auto-replace --after 10m --token-out join-token"]),
     ("status", &["coffer status"]),

@@ -7,6 +7,7 @@ pub(crate) mod find;
 pub(crate) mod get;
 pub(crate) mod ls;
 pub(crate) mod mkdir;
+pub(crate) mod mount;
 pub(crate) mod mv;
 pub(crate) mod put;
 pub(crate) mod rm;

@@ -24,11 +24,11 @@ const GROUPS: &[(&str, &[&str])] = &[
     (
         "Files",
         &[
-            "put", "get", "sync", "cat", "ls", "tree", "find", "du", "stat", "mkdir", "mv", "cp",
-            "rm", "check",
+            "put", "get", "sync", "mount", "console", "cat", "ls", "tree", "find", "du", "stat",
+            "mkdir", "mv", "cp", "rm", "check",
         ],
     ),
-    ("History", &["versions", "trash", "restore"]),
+    ("History", &["versions", "trash", "restore", "purge", "retention"]),
     ("Sharing", &["share", "unshare", "shared", "access", "group", "rotate-keys"]),
     (
         "Peers",
@@ -44,7 +44,8 @@ const GROUPS: &[(&str, &[&str])] = &[
             "receive",
         ],
     ),
-    ("Cluster status", &["status", "doctor", "df", "repair", "scrub", "audit", "version"]),
+    ("Cluster status", &["status", "doctor", "df", "repair", "scrub", "version"]),
+    ("Security", &["audit", "alerts", "detect", "assess"]),
     (
         "Administration",
         &["cluster", "user", "node", "member", "layout", "admin", "volume", "smoke-test"],

@@ -34,7 +34,7 @@ impl ServerCommand {
     pub(super) async fn run(self, global: Global) -> Result<()> {
         match self {
             Self::Bench(args) => bench::run(args, global.path.into(), global.json).await,
-            Self::Dev(args) => dev::run(args).await,
+            Self::Dev(args) => dev::run(args, &global.session).await,
             Self::ClusterSecrets(args) => secrets::cluster_secrets(&global, args).await,
             Self::Authority(args) => roles::authority(args).await,
             Self::Metadata(args) => roles::run(Role::Metadata, args).await,

@@ -9,11 +9,13 @@ mod monitor;
 
 use std::collections::BTreeSet;
 use std::fs::{File, TryLockError};
+use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, Result, bail};
+use coffer_client::{Authority, Endpoint, Engine, SessionFile, StateDir};
 use coffer_discovery::{Announcement, Announcing, Reach, announce as announce_cluster};
 use coffer_proto::v1::GetStatusRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
@@ -25,6 +27,7 @@ use coffer_service::tls::{client_config_without_certificate, read_certificates};
 use rustix::process::Signal;
 use tokio::sync::mpsc;
 
+use crate::context::web::WebConsole;
 use crate::provision::bootstrap::{Founded, Process, Role, authority_file, load};
 use crate::server::dev::folder::{Size, load_or_found};
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
@@ -62,7 +65,7 @@ pub(crate) struct DevArgs {
 
 /// Runs the cluster until SIGINT or SIGTERM.
 #[allow(clippy::print_stdout)]
-pub(crate) async fn run(args: DevArgs) -> Result<()> {
+pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
     std::fs::create_dir_all(&args.dir)
@@ -85,11 +88,17 @@ pub(crate) async fn run(args: DevArgs) -> Result<()> {
         () = shutdown.cancelled() => None,
         ready = wait_until_ready(&dir, &founded, &mut running) => Some(ready),
     };
+    let mut web = None;
     match served {
         Some(Ok(took)) => {
+            let started = start_console(&dir, &founded, session, &shutdown).await;
+            web = started
+                .inspect_err(|error| tracing::warn!(%error, "cannot start the web console"))
+                .ok();
+            let link = web.as_ref().and_then(|web| web.link().ok());
             let commands = args.monitor.then(|| monitor::write(&dir, &founded)).transpose();
             match commands {
-                Ok(commands) => announce(&dir, &founded, took, commands),
+                Ok(commands) => announce(&dir, &founded, took, link, commands),
                 Err(error) => {
                     stop_all(running).await;
                     return Err(error);
@@ -103,11 +112,34 @@ pub(crate) async fn run(args: DevArgs) -> Result<()> {
         None => {}
     }
     let _announcing = announced(&founded);
-    let running = watch(&starter, running, args.restart_after, renew_at, &shutdown).await?;
+    let links = async {
+        // A script's standard input is not ours to read.
+        match web.as_ref().filter(|_| std::io::stdin().is_terminal()) {
+            Some(web) => web.show_links(|link| println!("  {link}")).await,
+            None => std::future::pending().await,
+        }
+    };
+    let watched = watch(&starter, running, args.restart_after, renew_at, &shutdown);
+    let (running, _) =
+        tokio::try_join!(watched, async { Ok(shutdown.token().run_until_cancelled(links).await) })?;
     println!("stopping");
     stop_all(running).await;
     println!("stopped; your data is kept. Restart with `coffer dev --dir {}`", args.dir.display());
     Ok(())
+}
+
+/// The web console shares the command line's session. What it remembers about the cluster stays in the cluster's directory.
+async fn start_console(
+    dir: &Path,
+    founded: &Founded,
+    session: &str,
+    shutdown: &Shutdown,
+) -> Result<WebConsole> {
+    let server = founded.gateway().context("the cluster has no gateway")?.to_string();
+    let endpoint =
+        Endpoint { server, server_name: None, authority: Authority::PemFile(authority_file(dir)) };
+    let engine = Engine::connect(&endpoint, StateDir::at(dir.join("console"))).await?;
+    WebConsole::start(engine, SessionFile::standard(session)?, 0, shutdown).await
 }
 
 /// Keeps another `coffer dev` out of the folder until it is dropped.
@@ -283,7 +315,13 @@ async fn wait_until_ready(
 }
 
 #[allow(clippy::print_stdout)]
-fn announce(dir: &Path, founded: &Founded, took: Duration, monitoring: Option<[String; 2]>) {
+fn announce(
+    dir: &Path,
+    founded: &Founded,
+    took: Duration,
+    console: Option<String>,
+    monitoring: Option<[String; 2]>,
+) {
     let Some(gateway) = founded.gateway() else { return };
     let authority = authority_file(dir);
     println!("ready after {:.1} s", took.as_secs_f64());
@@ -291,6 +329,13 @@ fn announce(dir: &Path, founded: &Founded, took: Duration, monitoring: Option<[S
     println!("  certificate  {}", authority.display());
     println!("  logs         {}/<server>/log", dir.display());
     println!();
+    if let Some(link) = console {
+        println!(
+            "open the web console (the link works once, for two minutes; Enter prints a new one):"
+        );
+        println!("  {link}");
+        println!();
+    }
     println!("try this in another terminal:");
     println!("  export COFFER_SERVER={gateway} COFFER_CA={}", authority.display());
     println!("  coffer register alice");

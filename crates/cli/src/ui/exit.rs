@@ -144,7 +144,7 @@ impl Waits {
 pub(crate) fn number(error: &ClientError) -> u8 {
     use ClientError as E;
     match error {
-        E::NotFound { .. } | E::UnknownUser { .. } => 3,
+        E::NotFound { .. } | E::UnknownUser { .. } | E::Purged => 3,
         E::Exists { .. } | E::NameTaken { .. } => 4,
         E::Conflict { .. }
         | E::SourceChanged { .. }

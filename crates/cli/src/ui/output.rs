@@ -2,18 +2,23 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
-use coffer_client::{ClientError, EntryInfo, How, Note, Stat, Traffic, VersionInfo, Ways};
+use coffer_client::{
+    ClientError, EntryInfo, How, Note, RansomwareWarning, Stat, Suspicion, Traffic, VersionInfo,
+    Ways,
+};
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
 use coffer_model::object::Kind;
 use coffer_model::text;
 use coffer_model::time::utc_text;
+pub(crate) use coffer_service::config::units::size_text;
 use serde_json::{Value, json};
 
 use crate::ui::exit;
@@ -52,8 +57,52 @@ pub(crate) fn is_for_programs() -> bool {
     FOR_PROGRAMS.load(Ordering::Relaxed)
 }
 
+/// The kinds of failed verification that the user was told about, and the cluster not yet.
+static SUSPICIONS: Mutex<BTreeSet<Suspicion>> = Mutex::new(BTreeSet::new());
+
+pub(crate) fn note_suspicion(error: &ClientError) {
+    SUSPICIONS.lock().unwrap_or_else(PoisonError::into_inner).extend(Suspicion::of(error));
+}
+
+pub(crate) fn take_suspicions() -> BTreeSet<Suspicion> {
+    std::mem::take(&mut SUSPICIONS.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Warns that the command replaced readable files with encrypted ones, and says how to undo that.
+pub(crate) fn warn_of_ransomware(warning: &RansomwareWarning) {
+    let RansomwareWarning { files, revision, directories } = warning;
+    let restore =
+        |directory: &String| format!("coffer restore --at @{revision} {}", shell_word(directory));
+    let undo: Vec<String> = directories.iter().map(restore).collect();
+    let message = format!(
+        "warning: {files} readable files were replaced with data that looks encrypted. This machine may have \
+         ransomware. The previous versions are kept; to undo the changes, run this on a clean machine:"
+    );
+    if is_for_programs() {
+        json_remark(
+            &json!({ "note": "ransomware", "message": message, "files": files, "revision": revision, "undo": undo }),
+        );
+    } else {
+        remark(&message);
+        undo.iter().for_each(|command| remark(&format!("  {}", text::one_line(command))));
+    }
+}
+
+/// Text that a shell reads as one word.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+:".contains(letter);
+    if text.chars().all(is_plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 /// Tells why the command, or one of several things that it did, failed.
 pub(crate) fn report(error: &anyhow::Error) {
+    if let Some(error) = error.downcast_ref() {
+        note_suspicion(error);
+    }
     let text = chain(error);
     // The names in an error of the engine may have lines of their own.
     let text = if error.is::<ClientError>() { text::one_line(&text) } else { text.into() };
@@ -72,6 +121,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
 
 /// Names one of many files that failed.
 pub(crate) fn report_file(path: &str, error: &ClientError) {
+    note_suspicion(error);
     exit::reported(exit::number(error));
     if !is_for_programs() {
         eprintln!("coffer: {}: {}", text::one_line(path), text::lines(&error.to_string()));
@@ -120,15 +170,6 @@ pub(crate) fn time_text(ms: u64) -> String {
         Some((_, _)) if ms == 0 => "0 s".to_owned(),
         Some((unit, name)) => format!("{} {name}", ms / unit),
         None => format!("{ms} ms"),
-    }
-}
-
-/// A number of bytes, rounded for reading.
-pub(crate) fn size_text(bytes: u64) -> String {
-    match bytes {
-        0..0x10_0000 => format!("{} KiB", bytes.div_ceil(1 << 10)),
-        0x10_0000..0x4000_0000 => format!("{} MiB", bytes >> 20),
-        _ => format!("{}.{} GiB", bytes >> 30, (bytes >> 20) % 1024 * 10 / 1024),
     }
 }
 

@@ -24,7 +24,7 @@ impl Fingerprint {
             let who = self.user.as_deref().map(user).transpose()?;
             let who = who.unwrap_or_else(|| session.name().clone());
             let key = if self.accept {
-                session.accept_key(&who).await?
+                session.accept_key(&who, None).await?
             } else {
                 session.fingerprint(&who).await?
             };

@@ -4,7 +4,9 @@ use anyhow::Result;
 use serde_json::json;
 
 use crate::command::account::options::user_name;
+use crate::command::history::purge;
 use crate::command::peers::discover::ClusterArgs;
+use crate::command::security::alerts;
 use crate::context::Console;
 use crate::ui::args::PasswordArgs;
 use crate::ui::{output, password};
@@ -32,6 +34,9 @@ impl Login {
             &json!({ "user": name.as_str(), "expires_ms": state.expires().unix_ms() }),
             &format!("logged in as {name} until {until}"),
         );
+        if let Ok(session) = console.session() {
+            tokio::join!(alerts::mention(&session), purge::mention(&session));
+        }
         Ok(())
     }
 }

@@ -1,12 +1,18 @@
 //! `coffer quota`, and what a command says that the quota has stopped.
 
+use std::time::Duration;
+
 use anyhow::Result;
-use coffer_client::HomeUsage;
+use coffer_client::{ClientError, HistorySize, HomeUsage};
+use coffer_model::name::RemotePath;
 use serde_json::json;
 
 use crate::context::Console;
 use crate::ui::output::{bytes_text, time_text};
 use crate::ui::path::user;
+
+/// How long history is measured. `du --versions` has no limit.
+const MEASURE_FOR: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
     let group = group.map(user).transpose()?;
@@ -15,20 +21,35 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
             let name = group.as_ref().unwrap_or(session.name());
             let usage = session.usage_of(name).await?;
             let retention_ms = session.status().await?.retention_ms;
+            let history =
+                match session.history_size(&RemotePath::of_home(name.clone()), MEASURE_FOR).await {
+                    // Only admins see it for a group, and only on a cluster that supports it.
+                    Err(ClientError::Denied { .. } | ClientError::OtherRelease) => None,
+                    history => Some(history?),
+                };
+            let history = history.as_ref();
             let value = json!({
                 "user": name.as_str(), "home": usage.home.to_string(),
                 "used_bytes": usage.used_bytes, "quota_bytes": usage.quota_bytes,
                 "used_inodes": usage.used_inodes, "used_rows": usage.used_rows,
                 "retention_ms": retention_ms,
+                "version_bytes": history.map(|it| it.total.versions),
+                "trash_bytes": history.map(|it| it.total.trash),
+                "history_complete": history.map(|it| it.is_complete),
             });
-            console.show(&value, &quota_table(name.as_str(), &usage, retention_ms));
+            console.show(&value, &quota_table(name.as_str(), &usage, history, retention_ms));
             Ok(())
         })
         .await
 }
 
 /// How much is used and allowed, one line for each kind.
-fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
+fn quota_table(
+    name: &str,
+    usage: &HomeUsage,
+    history: Option<&HistorySize>,
+    retention_ms: u64,
+) -> String {
     let row = |what: &str, used: &str, allowed: &str| format!("{what:<8} {used:<32} {allowed}");
     let allowed = usage.quota_bytes.map_or_else(
         || "no limit".to_owned(),
@@ -37,15 +58,23 @@ fn quota_table(name: &str, usage: &HomeUsage, retention_ms: u64) -> String {
             None => bytes_text(quota),
         },
     );
-    [
-        row(name, "used", "quota"),
-        row("bytes", &bytes_text(usage.used_bytes), &allowed),
+    let mut lines =
+        vec![row(name, "used", "quota"), row("bytes", &bytes_text(usage.used_bytes), &allowed)];
+    if let Some(HistorySize { total, is_complete, .. }) = history {
+        let bound = if *is_complete { "" } else { "at least " };
+        for (what, bytes) in [("versions", total.versions), ("trash", total.trash)] {
+            lines.push(row(what, &format!("{bound}{}", bytes_text(bytes)), "included in bytes"));
+        }
+    }
+    lines.extend([
         row("entries", &usage.used_inodes.to_string(), "no limit"),
         row("rows", &usage.used_rows.to_string(), "no limit"),
         format!(
             "deleted files count until they are purged, {} after deletion",
             time_text(retention_ms)
         ),
-    ]
-    .join("\n")
+        "`coffer du --versions` shows where history takes space, and `coffer purge` frees it"
+            .to_owned(),
+    ]);
+    lines.join("\n")
 }

@@ -5,7 +5,7 @@ use clap::Subcommand;
 use crate::command::Command;
 use crate::command::admin::OrderCommand;
 use crate::command::admin::join::{JoinCommand, PolicyArgs};
-use crate::command::admin::orders::{RegistrationArgs, RetentionArgs};
+use crate::command::admin::orders::{HoldArgs, RegistrationArgs, RetentionArgs, RuleArgs};
 use crate::provision::machines::{AddMachineArgs, InitArgs, RenewArgs};
 
 /// `coffer cluster`
@@ -37,6 +37,12 @@ pub(crate) enum ClusterCommand {
 pub(crate) enum Setting {
     /// Set how long deleted files can be restored
     Retention(RetentionArgs),
+    /// Set how long a user's purge or changed retention rule waits and can be cancelled
+    PurgeHold(HoldArgs),
+    /// Set the retention rule for directories that have none
+    ///
+    /// It applies to all homes, and takes effect after the purge hold. `coffer retention set --help` describes rules.
+    RetentionRule(RuleArgs),
     /// Set whether registration requires an invite
     Registration(RegistrationArgs),
 }
@@ -49,6 +55,12 @@ impl From<ClusterCommand> for Command {
             ClusterCommand::AddMachine(args) => Self::Found(args.into()),
             ClusterCommand::Set(Setting::Retention(args)) => {
                 Self::Order(OrderCommand::Retention(args))
+            }
+            ClusterCommand::Set(Setting::PurgeHold(args)) => {
+                Self::Order(OrderCommand::PurgeHold(args))
+            }
+            ClusterCommand::Set(Setting::RetentionRule(args)) => {
+                Self::Order(OrderCommand::RetentionRule(args))
             }
             ClusterCommand::Set(Setting::Registration(args)) => {
                 Self::Order(OrderCommand::Registration(args))

@@ -6,6 +6,7 @@ use coffer_client::ClientError;
 use coffer_model::hash::{Hash, payload_hash};
 use coffer_model::name::UserName;
 use coffer_model::order::Decision;
+use coffer_model::retention::RetentionRule;
 use coffer_model::time::LogTime;
 use coffer_service::config::units;
 use serde_json::json;
@@ -20,6 +21,10 @@ use crate::ui::sizes;
 pub(crate) enum OrderCommand {
     /// Same as `coffer cluster set retention`
     Retention(RetentionArgs),
+    /// Same as `coffer cluster set purge-hold`
+    PurgeHold(HoldArgs),
+    /// Same as `coffer cluster set retention-rule`
+    RetentionRule(RuleArgs),
     /// Same as `coffer quota set`
     Quota {
         /// The user [default: all users without an individual quota]
@@ -45,6 +50,27 @@ pub(crate) struct RetentionArgs {
     /// The retention period, such as 30d, 2w, 12h or 0s
     #[arg(value_name = "DURATION")]
     time: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct HoldArgs {
+    /// The hold, such as 24h, 3d or 0s
+    #[arg(value_name = "DURATION")]
+    time: String,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RuleArgs {
+    /// What to keep, such as `daily:1y,weekly:forever`
+    #[arg(required_unless_present = "unset")]
+    rule: Option<RetentionRule>,
+    /// Remove the rule, so that versions are kept as long as their file
+    #[arg(long, conflicts_with = "rule")]
+    unset: bool,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -90,7 +116,23 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let ms = milliseconds(&time)?;
             let mut operator = Operator::new(&global, admin).await?;
             operator.order(Decision::Retention { ms }, None).await?;
-            operator.told(&format!("retention set: deleted files are purged after {time}"));
+            operator.told(&format!("retention set: deleted files are purged after {time}, as are versions that a rule does not keep"));
+            Ok(())
+        }
+        OrderCommand::PurgeHold(HoldArgs { time, admin }) => {
+            let ms = milliseconds(&time)?;
+            let mut operator = Operator::new(&global, admin).await?;
+            operator.order(Decision::PurgeHold { ms }, None).await?;
+            operator.told(&format!(
+                "purge hold set: purges and changed retention rules take effect after {time}"
+            ));
+            Ok(())
+        }
+        OrderCommand::RetentionRule(RuleArgs { rule, admin, .. }) => {
+            let text = rule.as_ref().map_or_else(|| "not set".to_owned(), ToString::to_string);
+            let mut operator = Operator::new(&global, admin).await?;
+            operator.order(Decision::DefaultRule { rule }, None).await?;
+            operator.told(&format!("default retention rule: {text}"));
             Ok(())
         }
         OrderCommand::Quota { user, bytes, admin } => {

@@ -49,6 +49,17 @@ impl InForce {
                 time_text(*ms),
                 time_text(self.retention_ms)
             ),
+            Decision::PurgeHold { ms } => {
+                format!(
+                    "let purges and changed retention rules take effect after {}",
+                    time_text(*ms)
+                )
+            }
+            Decision::DefaultRule { rule: Some(rule) } => format!(
+                "in directories without a retention rule, permanently remove history after {} unless the rule {rule} keeps it",
+                time_text(self.retention_ms)
+            ),
+            Decision::DefaultRule { rule: None } => "remove the default retention rule".to_owned(),
             Decision::Quota { home: Some(home), bytes } => {
                 let whose = user.map_or_else(
                     || format!("home {home}"),

@@ -7,7 +7,7 @@ use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::context::Console;
-use crate::health::{self, Room};
+use coffer_health::{self as health, Room};
 
 pub(crate) async fn run(console: &Console) -> Result<()> {
     let status = console.cluster_status().await?;
@@ -84,7 +84,7 @@ fn line(what: &str, all: &str, used: &str, free: &str, percent: &str) -> String 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::tests::{process, well};
+    use coffer_health::samples::{process, well};
 
     /// Goal: the room is what volumes hold, and a disk of a member is shown as well. Method: one node on a volume that
     /// is smaller than it offers, one that tells nothing.

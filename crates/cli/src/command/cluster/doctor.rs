@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::status::findings_json;
 use crate::context::Console;
-use crate::health::{self, CLOCKS_DIFFER_MS, Finding, Layout, Level, Process, Role};
 use crate::ui::exit::Unwell;
 use crate::ui::output;
+use coffer_health::{self as health, CLOCKS_DIFFER_MS, Finding, Layout, Level, Process, Role};
 
 mod gather;
 

@@ -10,9 +10,9 @@ use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus, ProcessStatu
 use serde_json::{Value, json};
 
 use crate::context::Console;
-use crate::health::{self, Finding, Layout, Level, Pace, Progress, Room, span_text};
 use crate::ui::args::PathArg;
 use crate::ui::output::{self, size_text};
+use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Room, span_text};
 
 /// Between two looks, to see how fast something moves.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -192,6 +192,21 @@ impl Seen {
         let (missing, bad) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
         let surplus = sum(|it| it.surplus_chunks);
         let _ = write!(text, "\nreplicas  {missing} missing, {bad} corrupt, {surplus} surplus");
+        if sum(|it| it.surplus_bytes) > 0 {
+            let held_until_ms =
+                status.nodes.iter().map(|it| it.surplus_held_until_ms).max().unwrap_or_default();
+            let when = match held_until_ms.saturating_sub(status.log_time_ms) {
+                0 => "as soon as the members release it".to_owned(),
+                left_ms => {
+                    format!("within {}, when its upload receipts expire", span_text(left_ms))
+                }
+            };
+            let _ = write!(
+                text,
+                "\nreclaim   {} on all nodes {when}",
+                size_text(sum(|it| it.surplus_bytes))
+            );
+        }
         let _ = write!(text, "\nlayout    {}", layout_text(status));
         let _ = write!(
             text,
@@ -391,6 +406,8 @@ fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {
         "fault": node.fault,
         "quarantined_chunks": node.quarantined_chunks,
         "lost_chunks": node.lost_chunks,
+        "surplus_bytes": node.surplus_bytes,
+        "surplus_held_until_ms": node.surplus_held_until_ms,
         "surplus_chunks": node.surplus_chunks,
         "proven_layout": node.proven_layout,
         "proven_position": node.proven_position,
@@ -414,7 +431,7 @@ fn bar(used: u64, all: u64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::health::tests::well;
+    use coffer_health::samples::well;
 
     #[test]
     fn the_page_says_first_what_is_wrong() {

@@ -1,12 +1,15 @@
 //! `coffer du`
 
+use std::time::Duration;
+
 use anyhow::Result;
-use coffer_client::{Session, Visit};
+use coffer_client::{HistoryBytes, Session, Visit};
+use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use serde_json::json;
 
 use crate::context::Console;
-use crate::ui::output::size_text;
+use crate::ui::output::{self, size_text};
 use crate::ui::path::path;
 
 #[derive(Debug, clap::Args)]
@@ -21,6 +24,11 @@ pub(crate) struct Du {
     /// Show sizes in KiB, MiB and GiB
     #[arg(short = 'h', long)]
     human_readable: bool,
+    /// Also show the quota used by previous versions and by the trash
+    ///
+    /// For your own home, which is then the default path, and for groups that you administer.
+    #[arg(long)]
+    versions: bool,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
@@ -32,27 +40,64 @@ impl Du {
     }
 
     async fn sum_up(&self, console: &Console, session: &Session) -> Result<()> {
-        let (first, mut walk) = session.walk_tree(&path(&self.path)?, usize::MAX).await?;
+        let (mut path, mut history) = (path(&self.path)?, None);
+        if self.versions {
+            if path.home().is_none() {
+                path = RemotePath::of_home(session.name().clone());
+            }
+            history = Some(session.history_size(&path, Duration::MAX).await?);
+            if !console.global.json {
+                output::line(&format!("{:>16}{:>16}{:>16}", "current", "versions", "trash"));
+            }
+        }
+        let sizes = |visit: Visit| {
+            let own = history
+                .as_ref()
+                .zip(visit.stat.inode)
+                .and_then(|(all, inode)| all.directories.get(&inode));
+            (visit.stat.length, own.copied().unwrap_or_default(), visit)
+        };
+        let (first, mut walk) = session.walk_tree(&path, usize::MAX).await?;
         // The directories above the present name, with what was summed up in each so far.
-        let mut open: Vec<(Visit, u64)> = vec![(first.clone(), first.stat.length)];
+        let mut open = vec![sizes(first)];
         loop {
             let visit = walk.next().await?;
             let depth = visit.as_ref().map_or(0, |visit| visit.depth);
             while open.len() > depth {
-                let Some((done, bytes)) = open.pop() else { break };
-                if let Some((_, above)) = open.last_mut() {
+                let Some((bytes, mut past, done)) = open.pop() else { break };
+                if let Some((above, past_above, _)) = open.last_mut() {
                     *above += bytes;
+                    *past_above += past;
+                } else if let Some(history) = &history {
+                    // It includes what the path itself held before.
+                    past = history.total;
                 }
                 if open.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {
-                    let value = json!({ "path": done.path.exact(), "bytes": bytes });
-                    let size =
-                        if self.human_readable { size_text(bytes) } else { bytes.to_string() };
-                    console.show(&value, &format!("{size:>16}  {}", done.path));
+                    self.show(console, &done.path, bytes, past);
                 }
             }
             let Some(visit) = visit else { return Ok(()) };
-            let bytes = visit.stat.length;
-            open.push((visit, bytes));
+            open.push(sizes(visit));
         }
+    }
+
+    fn show(&self, console: &Console, path: &RemotePath, bytes: u64, history: HistoryBytes) {
+        let column = |bytes: u64| {
+            format!(
+                "{:>16}",
+                if self.human_readable { size_text(bytes) } else { bytes.to_string() }
+            )
+        };
+        let (mut value, mut sizes) =
+            (json!({ "path": path.exact(), "bytes": bytes }), column(bytes));
+        if self.versions {
+            for (key, bytes) in
+                [("version_bytes", history.versions), ("trash_bytes", history.trash)]
+            {
+                value[key] = bytes.into();
+                sizes += &column(bytes);
+            }
+        }
+        console.show(&value, &format!("{sizes}  {path}"));
     }
 }

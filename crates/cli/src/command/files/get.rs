@@ -11,6 +11,7 @@ use tokio::io::{AsyncWriteExt, stdout};
 
 use crate::command::files::put::told_tree;
 use crate::context::Console;
+use crate::context::login::StayLoggedIn;
 use crate::ui::many::each;
 use crate::ui::moment::At;
 use crate::ui::path::{path, wants_recursive};
@@ -36,6 +37,8 @@ pub(crate) struct Get {
     /// Overwrite existing local files
     #[arg(short, long)]
     force: bool,
+    #[command(flatten)]
+    login: StayLoggedIn,
 }
 
 #[derive(Debug, clap::Args)]
@@ -71,7 +74,7 @@ impl Get {
             };
             each(sources, one).await
         };
-        console.in_session(get).await
+        console.in_long_session(&self.login, get).await
     }
 
     async fn get_one(

@@ -13,6 +13,7 @@ use coffer_service::config::units;
 use serde_json::{Value, json};
 
 use crate::context::Console;
+use crate::context::login::StayLoggedIn;
 use crate::ui::exit::Partial;
 use crate::ui::many::each;
 use crate::ui::output;
@@ -47,6 +48,8 @@ pub(crate) struct Put {
     append: bool,
     #[command(flatten)]
     selected: Selected,
+    #[command(flatten)]
+    login: StayLoggedIn,
 }
 
 impl Put {
@@ -77,7 +80,7 @@ impl Put {
             };
             each(&self.sources, one).await
         };
-        console.in_session(put).await
+        console.in_long_session(&self.login, put).await
     }
 
     fn class(&self) -> Option<ChunkClass> {

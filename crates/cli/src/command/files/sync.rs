@@ -12,6 +12,7 @@ use coffer_model::text::one_line;
 use serde_json::{Value, json};
 
 use crate::context::Console;
+use crate::context::login::StayLoggedIn;
 use crate::ui::exit::Partial;
 use crate::ui::output::{self, entry_mark, kind_name};
 use crate::ui::path::path;
@@ -39,6 +40,8 @@ pub(crate) struct Sync {
     checksum: bool,
     #[command(flatten)]
     selected: Selected,
+    #[command(flatten)]
+    login: StayLoggedIn,
 }
 
 /// Which of both is remote.
@@ -190,7 +193,9 @@ fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
 
 impl Sync {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
-        console.in_session(async |session| self.sync(console, session).await).await
+        console
+            .in_long_session(&self.login, async |session| self.sync(console, session).await)
+            .await
     }
 
     async fn sync(&self, console: &Console, session: &Session) -> Result<()> {
@@ -240,6 +245,7 @@ impl Sync {
         if let Some(warning) = emptied_text(&report, &direction) {
             output::remark(&warning);
             if let Some(before) = before {
+                let target = output::shell_word(target);
                 output::remark(&format!("to undo: coffer restore --yes --at @{before} {target}"));
             }
         }

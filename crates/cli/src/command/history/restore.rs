@@ -140,7 +140,11 @@ impl Restore {
         output::remark(&format!("revision before the restore: @{before}"));
         let done = session.restore_tree(remote, moment, mode, progress.clone()).await?;
         progress.progress.finish();
-        let undo = format!("coffer restore --yes --at @{} {}", done.revision, self.path);
+        let undo = format!(
+            "coffer restore --yes --at @{} {}",
+            done.revision,
+            output::shell_word(&self.path)
+        );
         console.told(&told(&done, true), &format!("{}\nto undo: {undo}", sum(&done)));
         if done.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }

@@ -13,6 +13,7 @@ use rustix::system::uname;
 
 use crate::command::peers::list::Watching;
 use crate::context::Console;
+use crate::context::login::StayLoggedIn;
 use crate::ui::logging::LogArgs;
 use crate::ui::path::path;
 use crate::ui::{output, sizes};
@@ -58,6 +59,8 @@ pub(crate) struct Peer {
     no_announce: bool,
     #[command(flatten)]
     logging: LogArgs,
+    #[command(flatten)]
+    login: StayLoggedIn,
 }
 
 impl Peer {
@@ -66,6 +69,15 @@ impl Peer {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
         let _telemetry = telemetry::init(LogFormat::Text, &self.logging.log, None)?;
+        if let Ok(session) = console.session() {
+            // A peer waits for an unreachable cluster.
+            match self.login.check(console, &session).await {
+                Err(error) if !error.downcast_ref().is_some_and(ClientError::is_temporary) => {
+                    return Err(error);
+                }
+                _ => {}
+            }
+        }
         let mut is_waiting = false;
         while !shutdown.is_cancelled() {
             let session = match console.session() {
@@ -87,6 +99,8 @@ impl Peer {
                 part.spawn("announcement", announce_gateway(session.clone(), part.clone()));
             }
             part.spawn("messages", tell_of_messages(session.clone(), part.clone()));
+            part.spawn("login", restart_on_new_login(session.clone(), part.clone()));
+            let expires = session.expires();
             let user = session.name().clone();
             let ready = |Ready { address }: Ready| {
                 output::line(&format!(
@@ -94,7 +108,8 @@ impl Peer {
                     address.port()
                 ));
             };
-            let ended = coffer_peer::run(session.clone(), options, part.clone(), ready).await;
+            let serve = coffer_peer::run(session.clone(), options, part.clone(), ready);
+            let ended = self.login.during(console, &session, serve).await;
             part.cancel();
             match ended {
                 Ok(()) => {}
@@ -102,11 +117,14 @@ impl Peer {
                     output::remark("session expired or revoked; waiting for you to log in again");
                     is_waiting = true;
                     // Whoever logs in has another session.
-                    while !shutdown.is_cancelled()
-                        && console.session().is_ok_and(|it| it.expires() == session.expires())
-                    {
-                        wait(&shutdown, LOGIN_EVERY).await;
-                    }
+                    let new_login = async {
+                        while !shutdown.is_cancelled()
+                            && console.session().is_ok_and(|it| it.expires() == expires)
+                        {
+                            wait(&shutdown, LOGIN_EVERY).await;
+                        }
+                    };
+                    self.login.during(console, &session, new_login).await;
                 }
                 Err(PeerError::Client(error)) if error.is_temporary() => {
                     tracing::warn!(%error, "temporarily offline; retrying");
@@ -144,6 +162,15 @@ async fn wait(shutdown: &Shutdown, time: Duration) {
         () = shutdown.cancelled() => {}
         () = tokio::time::sleep(time) => {}
     }
+}
+
+/// A peer's TLS certificate names its session, so it restarts when that is replaced.
+async fn restart_on_new_login(session: Session, part: Shutdown) {
+    let certificate = session.certificate();
+    while !part.is_cancelled() && session.certificate() == certificate {
+        wait(&part, LOGIN_EVERY).await;
+    }
+    part.cancel();
 }
 
 /// Says who has sent a message.

@@ -7,6 +7,7 @@ use anyhow::{Context, Result};
 use coffer_service::files::write_atomically;
 
 use crate::provision::bootstrap::Founded;
+use crate::ui::output::shell_word;
 
 const FOLDER: &str = "monitoring";
 /// Anybody may read them.
@@ -52,21 +53,15 @@ pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
         write_atomically(&path, text.as_bytes(), MODE)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let folder = shell_word(&folder);
+    let folder = shell_word(&folder.display().to_string());
     Ok([
         format!(
             "prometheus --web.listen-address=127.0.0.1:9090 --config.file={folder}/prometheus.yml \
              --storage.tsdb.path={folder}/data"
         ),
         format!(
-            "GF_PATHS_PROVISIONING={folder}/grafana grafana server --homepath /usr/share/grafana"
+            "GF_PATHS_PROVISIONING={folder}/grafana GF_PATHS_DATA={folder}/grafana/data GF_PATHS_LOGS={folder}/grafana/logs \
+             GF_PATHS_PLUGINS={folder}/grafana/data/plugins GF_SERVER_HTTP_ADDR=127.0.0.1 grafana server --homepath /usr/share/grafana"
         ),
     ])
-}
-
-/// A path as a shell reads it as one word.
-fn shell_word(path: &Path) -> String {
-    let text = path.display().to_string();
-    let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+".contains(letter);
-    if text.chars().all(is_plain) { text } else { format!("'{}'", text.replace('\'', r"'\''")) }
 }

@@ -20,7 +20,7 @@ use tokio::net::{TcpStream, lookup_host};
 
 use super::{Facts, Login, Server};
 use crate::context::Console;
-use crate::health;
+use coffer_health as health;
 
 /// How long name resolution, then a connection, and then its TLS may take.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);

@@ -1,7 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
 use super::*;
-use crate::health::tests::{NOW, process, well_and_telling};
+use coffer_health::samples::{NOW, process, well_and_telling};
 
 const DAY_MS: u64 = 86_400_000;
 

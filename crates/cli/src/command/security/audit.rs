@@ -1,35 +1,38 @@
 //! `coffer audit`
 
-use std::borrow::Cow;
+pub(super) mod row;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use anyhow::Result;
 use clap::Subcommand;
 use coffer_client::{AuditEvent, AuditEvents, ClientError, LogCheck, LogReport, Session, StateDir};
+use coffer_detect::marks;
 use coffer_model::audit::EventQuery;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::RemotePath;
 use coffer_model::op::Op;
-use coffer_model::text::one_line;
 use coffer_proto::v1::GetStatusResponse;
 use coffer_service::observe::metrics::snake_case;
 use jiff::Zoned;
-use serde_json::{Value, json};
+use serde_json::json;
 
+use self::row::{Row, is_administrator};
 use crate::command::admin::Operator;
 use crate::context::Console;
 use crate::ui::moment::since;
-use crate::ui::output::{self, how_name, log_time_text};
+use crate::ui::output::{self, how_name};
 use crate::ui::path::{path, user};
 
 /// Steps of other acts, and what every command looks up; they are shown where they are asked for.
-const STEPS: [&str; 12] = [
+const STEPS: [&str; 13] = [
     "finish_login",
     "get_keyring",
     "issue_write_ticket",
     "list",
     "list_events",
+    "list_findings",
     "list_versions",
     "require",
     "seal",
@@ -43,7 +46,19 @@ const SAME_ACT_MS: u64 = 10_000;
 /// Lines whose paths are looked up together.
 const AT_ONCE: usize = 1000;
 /// Actions that are neither an op's nor a method's.
-const OTHERS: [&str; 6] = ["read", "list", "login_unfinished", "lose_chunk", "lost", "other"];
+const OTHERS: [&str; 11] = [
+    "read",
+    "list",
+    "login_unfinished",
+    "lose_chunk",
+    "lost",
+    "other",
+    "seal",
+    "finding",
+    "audit_gap",
+    "other_log",
+    "wrong_chunk",
+];
 /// How many hexadecimal digits the id of a trace has.
 const TRACE_DIGITS: usize = 32;
 
@@ -58,8 +73,8 @@ const NOTHING: &str = "no matching audit events";
 pub(crate) enum AuditCommand {
     /// Show audit events
     ///
-    /// Without a path, shows your actions, uses of your user name and other users' actions in your home since
-    /// yesterday. With a path, shows its history: who changed or deleted it, verified by signature, and who read
+    /// Without a path, shows your actions, uses of your user name and other users' actions in your home and in groups that you
+    /// administer, since yesterday. With a path, shows its history: who changed or deleted it, verified by signature, and who read
     /// it.
     ///
     /// Administrators can see all users' events with --admin-key. That access is visible to the users concerned.
@@ -87,42 +102,27 @@ pub(crate) struct Log {
     /// The end time
     #[arg(long, value_name = "TIME")]
     until: Option<String>,
-    /// Show only denied requests
+    /// Show only requests that were denied, and logins that were not finished
     #[arg(long)]
     denied: bool,
+    /// Show only requests that failed for another reason, such as a conflict or a full quota
+    #[arg(long)]
+    failed: bool,
     /// Show only this action, such as `remove`; can be repeated
     #[arg(long, value_name = "ACTION")]
     action: Vec<String>,
     /// Show only the events of one command, by its trace ID
     #[arg(long, value_name = "ID")]
     trace: Option<String>,
-    /// Include directory listings and individual login steps
+    /// Include directory listings, individual login steps and retried conflicts
     #[arg(long)]
     all: bool,
     /// Check the log for modified or removed events; requires --admin-key
-    #[arg(long, requires = "admin", conflicts_with_all = ["path", "user", "until", "denied", "action", "trace", "all"])]
+    #[arg(long, requires = "admin", conflicts_with_all = ["path", "user", "until", "denied", "failed", "action", "trace", "all"])]
     verify: bool,
     /// Show all users' events, using the administrator key in this directory
     #[arg(long = "admin-key", alias = "admin", value_name = "DIR")]
     admin: Option<PathBuf>,
-}
-
-/// A row that is shown.
-struct Row {
-    time_ms: u64,
-    who: Option<String>,
-    action: String,
-    /// Why it was refused.
-    refused: Option<String>,
-    about: Vec<String>,
-    /// Who can open it from then on.
-    people: Vec<String>,
-    from: Option<String>,
-    program: Option<String>,
-    /// Whoever did it has signed it.
-    is_signed: bool,
-    count: u64,
-    fields: Option<Value>,
 }
 
 impl Log {
@@ -153,7 +153,7 @@ impl Log {
         };
         let of = path(of)?;
         let log = async |session: &Session| {
-            let inodes = self.inodes(session, &of).await?;
+            let inodes = session.audited_inodes(&of).await?;
             let query = EventQuery { inodes: inodes.clone(), ..query.clone() };
             let events = match &operator {
                 Some(operator) => operator.audit_events(query).await?,
@@ -186,32 +186,28 @@ impl Log {
             user: name.map_or_else(String::new, |name| name.to_string()),
             trace_id: self.trace.as_deref().map(trace).transpose()?.unwrap_or_default(),
             actions: self.action.iter().map(|text| action(text)).collect::<Result<_, _>>()?,
-            refused: self.denied,
+            refused: self.denied || self.failed,
             ..EventQuery::default()
         })
     }
 
-    /// What a path has led to. Of more than the servers take at a time the latest count.
-    async fn inodes(
-        &self,
-        session: &Session,
-        of: &RemotePath,
-    ) -> Result<Vec<InodeId>, ClientError> {
-        let mut inodes = match of.home() {
-            Some(_) if of.names().is_empty() => session.stat(of).await?.inode.into_iter().collect(),
-            _ => session.inodes_of(of).await?,
-        };
-        inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
-        Ok(inodes)
-    }
-
     fn is_shown(&self, event: &AuditEvent) -> bool {
-        let action = event.text("action").unwrap_or_default();
+        let (action, decision) = (event.text("action").unwrap_or_default(), event.text("decision"));
+        // A wrong password is logged as a failure, because servers cannot tell it from an abandoned login.
+        let is_denied = decision == Some("denied") || action == "login_unfinished";
+        let is_failed = decision == Some("failed");
+        if event.text("operation") == Some(marks::FIND_PATH) && !self.all {
+            return false;
+        }
+        if self.denied || self.failed {
+            return self.denied && is_denied || self.failed && is_failed;
+        }
+        // Clients retry after a conflict.
+        let is_step = is_failed && event.text("reason") == Some("VERSION_CONFLICT")
+            || decision == Some("allowed") && STEPS.contains(&action);
         self.all
-            || self.denied
             || !self.action.is_empty()
-            || !STEPS.contains(&action)
-            || event.text("decision") != Some("allowed")
+            || !is_step
             // Whom it is about wants to know that an administrator looked.
             || action == "list_events" && event.text("principal").is_some_and(is_administrator)
     }
@@ -242,11 +238,11 @@ impl Log {
                 Some(session) => self.paths(console, session, &some).await?,
                 None => BTreeMap::new(),
             };
-            let rows = some.into_iter().map(|event| row(event, &names));
+            let rows = some.into_iter().map(|event| Row::of(event, &names));
             if console.global.json {
-                all.extend(rows.map(|row| row_json(&row)));
+                all.extend(rows.map(|row| row.json()));
             } else {
-                rows.for_each(|row| output::line(&row_line(&row)));
+                rows.for_each(|row| output::line(&row.line()));
             }
         }
         tell_silent(&events);
@@ -266,15 +262,7 @@ impl Log {
         events: &[AuditEvent],
     ) -> Result<BTreeMap<InodeId, RemotePath>, ClientError> {
         let shown = if console.global.json { usize::MAX } else { 1 };
-        let home = session.home().to_string();
-        // Looking up the target of a denied request would be denied, and logged, again.
-        let readable = events.iter().filter(|event| {
-            event
-                .text("home")
-                .is_some_and(|it| it == home || event.text("decision") == Some("allowed"))
-        });
-        let asked = readable.flat_map(|event| ids_of(event).take(shown).chain(directory_of(event)));
-        session.paths_of(&asked.collect()).await
+        session.paths_in(events, shown).await
     }
 
     /// Prints what is signed about a path, with what the log adds to it, and the rest of the log.
@@ -285,7 +273,7 @@ impl Log {
         session: &Session,
         (of, inodes): (&RemotePath, &[InodeId]),
     ) -> Result<()> {
-        let mut rows = if self.denied || self.trace.is_some() {
+        let mut rows = if self.denied || self.failed || self.trace.is_some() {
             Vec::new()
         } else {
             self.signed(session, of).await?
@@ -322,14 +310,14 @@ impl Log {
         }
         let mut names = self.paths(console, session, &logged).await?;
         names.extend(inodes.iter().map(|inode| (*inode, of.clone())));
-        rows.extend(logged.into_iter().map(|event| row(event, &names)));
+        rows.extend(logged.into_iter().map(|event| Row::of(event, &names)));
         rows.sort_by_key(|row| row.time_ms);
         tell_silent(&events);
         if console.global.json {
-            output::json(&rows.iter().map(row_json).collect());
+            output::json(&rows.iter().map(Row::json).collect());
             return Ok(());
         }
-        rows.iter().for_each(|row| output::line(&row_line(row)));
+        rows.iter().for_each(|row| output::line(&row.line()));
         if rows.is_empty() {
             output::remark(NOTHING);
         }
@@ -367,14 +355,10 @@ impl Log {
             time_ms,
             who: Some(names.get(&by).map_or_else(|| by.to_string(), ToString::to_string)),
             action: action.to_owned(),
-            refused: None,
             about: vec![of.to_string()],
-            people: Vec::new(),
-            from: None,
-            program: None,
             is_signed: true,
             count: 1,
-            fields: None,
+            ..Row::default()
         };
         let is_asked_for = |row: &Row| {
             let by_name = query.user.is_empty() || row.who.as_deref() == Some(&query.user);
@@ -391,7 +375,7 @@ fn is_same_act(row: &Row, event: &AuditEvent) -> bool {
         _ => &["remove", "rename", "move", "create"],
     };
     event.text("decision") == Some("allowed")
-        && event.user == row.who
+        && event.user() == row.who
         && event.time_ms().abs_diff(row.time_ms) <= SAME_ACT_MS
         && event.text("action").is_some_and(|action| actions.contains(&action))
 }
@@ -426,110 +410,6 @@ fn action(text: &str) -> Result<String, ClientError> {
     Err(ClientError::Invalid { what })
 }
 
-fn directory_of(event: &AuditEvent) -> Option<InodeId> {
-    event.text("in")?.parse().ok()
-}
-
-fn ids_of(event: &AuditEvent) -> impl Iterator<Item = InodeId> {
-    let ids = event.fields["ids"].as_array().map(Vec::as_slice).unwrap_or_default();
-    ids.iter().filter_map(Value::as_str).filter_map(|id| id.parse().ok())
-}
-
-/// Administrators sign with a key, which is twice as long as the id of a user.
-const fn is_administrator(principal: &str) -> bool {
-    principal.len() == 64
-}
-
-/// Whoever has no name.
-fn unnamed(principal: &str) -> String {
-    let start = &principal[..principal.floor_char_boundary(8)];
-    if is_administrator(principal) { format!("admin {start}") } else { principal.to_owned() }
-}
-
-fn row(event: AuditEvent, names: &BTreeMap<InodeId, RemotePath>) -> Row {
-    let ids = event.fields["ids"].as_array().map(Vec::as_slice).unwrap_or_default();
-    let about = ids.iter().filter_map(Value::as_str).map(|id| {
-        let path = id.parse().ok().and_then(|id: InodeId| names.get(&id));
-        // What is gone with its directory has no path of its own any more.
-        let within = || directory_of(&event).and_then(|directory| names.get(&directory));
-        path.map(RemotePath::exact)
-            .or_else(|| within().map(|directory| format!("{id} in {directory}")))
-            .unwrap_or_else(|| id.to_owned())
-    });
-    let mut about: Vec<String> = about.collect();
-    if about.is_empty() {
-        about.extend(event.text("object").map(str::to_owned));
-    }
-    let is_allowed = event.text("decision") == Some("allowed");
-    let unknown = match event.text("action") {
-        Some("login_unfinished") => "wrong password or abandoned login",
-        _ => "no reason given",
-    };
-    let reason = || event.text("reason").or(event.text("code")).unwrap_or(unknown).to_owned();
-    Row {
-        time_ms: event.time_ms(),
-        who: event.user.clone().or_else(|| event.text("principal").map(unnamed)),
-        action: event.text("action").unwrap_or_default().to_owned(),
-        refused: (!is_allowed).then(reason),
-        about,
-        people: event.people.clone(),
-        from: event.text("from").map(str::to_owned),
-        program: event.text("user_agent").map(str::to_owned),
-        is_signed: false,
-        count: event.fields["count"].as_u64().unwrap_or(1),
-        fields: Some(event.fields),
-    }
-}
-
-fn row_json(row: &Row) -> Value {
-    json!({
-        "time_ms": row.time_ms,
-        "user": row.who,
-        "action": row.action,
-        "refused": row.refused,
-        "about": row.about,
-        "people": row.people,
-        "from": row.from,
-        "program": row.program,
-        "signed": row.is_signed,
-        "count": row.count,
-        "event": row.fields,
-    })
-}
-
-fn row_line(row: &Row) -> String {
-    let who = row.who.as_deref().unwrap_or("-");
-    let mut text = format!("{}  {who:<14} {:<14}", log_time_text(row.time_ms), row.action);
-    if let Some(refused) = &row.refused {
-        text.push_str(&format!(" denied ({refused})"));
-    }
-    match row.about.as_slice() {
-        [] => {}
-        [one] => text.push_str(&format!(" {}", one_word(one))),
-        [first, rest @ ..] => {
-            text.push_str(&format!(" {} and {} more", one_word(first), rest.len()));
-        }
-    }
-    if !row.people.is_empty() {
-        text.push_str(&format!(", now for {}", row.people.join(", ")));
-    }
-    if row.count > 1 {
-        text.push_str(&format!(", {} times", row.count));
-    }
-    if let Some(from) = &row.from {
-        text.push_str(&format!("  from {from}"));
-    }
-    if let Some(program) = &row.program {
-        text.push_str(&format!("  {program}"));
-    }
-    text
-}
-
-/// A path that cannot be taken for the columns behind it.
-fn one_word(path: &str) -> Cow<'_, str> {
-    if path.contains("  ") { format!("{path:?}").into() } else { one_line(path) }
-}
-
 /// Whether a member leaves out the series `reads`, as docs/formats/audit.md says.
 fn leaves_out_reads(status: &GetStatusResponse) -> bool {
     let members = status.members.iter().filter_map(|member| member.process);
@@ -539,7 +419,7 @@ fn leaves_out_reads(status: &GetStatusResponse) -> bool {
     })
 }
 
-fn tell_silent(events: &AuditEvents<'_>) {
+pub(super) fn tell_silent(events: &AuditEvents<'_>) {
     for (member, why) in events.silent() {
         output::remark(&format!("events from metadata member {member} are missing: {why}"));
     }

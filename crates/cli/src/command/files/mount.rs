@@ -1,0 +1,131 @@
+//! `coffer mount`
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result};
+use coffer_client::{ClientError, Session};
+use coffer_model::layout::REPLICAS;
+use coffer_model::name::RemotePath;
+use coffer_mount::{FreeSpace, Mount, MountError, MountOptions};
+use coffer_service::process::shutdown::Shutdown;
+use jiff::Zoned;
+use serde_json::json;
+use tokio::time::{interval, timeout};
+
+use crate::context::Console;
+use crate::context::login::StayLoggedIn;
+use crate::ui::exit::Partial;
+use crate::ui::moment::{self, At};
+use crate::ui::output;
+use crate::ui::path::path;
+use coffer_health as health;
+
+/// How often the mount looks for signs of ransomware and saves what it has verified.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
+const FREE_SPACE_EVERY: Duration = Duration::from_secs(60);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct MountArgs {
+    /// An empty local directory
+    dir: PathBuf,
+    /// The remote directory; `/` also shows your groups and what is shared with you [default: your home]
+    remote: Option<String>,
+    #[command(flatten)]
+    at: At,
+    /// Reject all changes (implied by --at)
+    #[arg(long)]
+    read_only: bool,
+    /// Store closed files in the background. Faster for many small files, but only `sync DIR` guarantees that they
+    /// are stored. For trees with one writer
+    #[arg(long, conflicts_with_all = ["read_only", "at"])]
+    write_back: bool,
+    /// Store and show numeric user and group IDs, instead of showing you as the owner of every file
+    #[arg(long)]
+    owners: bool,
+    /// Let other local users access the mount, as far as file modes allow
+    #[arg(long)]
+    allow_other: bool,
+    #[command(flatten)]
+    login: StayLoggedIn,
+}
+
+impl MountArgs {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
+        let shutdown = Shutdown::new();
+        shutdown.listen_for_signals().context("cannot listen for signals")?;
+        // Each FUSE thread would otherwise pin several huge pages that it barely uses. A failure costs only memory.
+        rustix::thread::disable_transparent_huge_pages(true).ok();
+        let root = self.remote.as_deref().map(path).transpose()?;
+        let serve = async |session: &Session| {
+            let root = root.unwrap_or_else(|| RemotePath::of_home(session.name().clone()));
+            let value = json!({ "mounted": root.to_string(), "dir": self.dir.to_string_lossy() });
+            let text = format!("mounted {root} at {}; press Ctrl-C to unmount", self.dir.display());
+            let options = MountOptions {
+                root,
+                read_only: self.read_only || self.at.is_given(),
+                write_back: self.write_back,
+                owners: self.owners,
+                allow_other: self.allow_other,
+                parse_moment: |text| moment::parse(text, &Zoned::now()),
+                notify: output::remark,
+            };
+            // A listing must fail rather than omit what it cannot verify.
+            let view = self.at.session(session).await?.strict();
+            let mount = Mount::start(view, &self.dir, options).await.map_err(typed)?;
+            let free_space = mount.free_space();
+            update_free_space(session, &free_space).await;
+            console.told(&value, &text);
+            tokio::select! {
+                served = mount.serve(shutdown.cancelled()) => served.map_err(typed),
+                () = watch(session, &free_space) => Ok(()),
+            }
+        };
+        console.in_long_session(&self.login, serve).await
+    }
+}
+
+/// Gives the error the type that decides the exit code.
+fn typed(error: MountError) -> anyhow::Error {
+    match error {
+        MountError::Client(error) => error.into(),
+        MountError::MountPoint { dir, why } => ClientError::Local {
+            doing: "mount at",
+            path: dir,
+            why: std::io::Error::other(why).into(),
+        }
+        .into(),
+        MountError::Unstored { .. } => {
+            output::remark(&error.to_string());
+            Partial.into()
+        }
+        MountError::Fuse(_) => error.into(),
+    }
+}
+
+async fn watch(session: &Session, free_space: &FreeSpace) {
+    let (mut checks, mut updates) = (interval(CHECK_EVERY), interval(FREE_SPACE_EVERY));
+    let mut warned = None;
+    loop {
+        tokio::select! {
+            _ = updates.tick() => update_free_space(session, free_space).await,
+            _ = checks.tick() => {
+                // The end of the command saves them again, and reports a failure.
+                session.save_marks().await.ok();
+                let warning = session.ransomware_warning().await;
+                if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {
+                    output::warn_of_ransomware(warning);
+                }
+                warned = warning;
+            }
+        }
+    }
+}
+
+async fn update_free_space(session: &Session, free_space: &FreeSpace) {
+    if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, session.status()).await {
+        let (space, nodes) = health::room_of_all(&status);
+        free_space.set(space.free_bytes / nodes.clamp(1, REPLICAS.into()) as u64);
+    }
+}
