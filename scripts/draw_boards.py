@@ -11,12 +11,14 @@ from typing import Any, Protocol
 from matplotlib.figure import Figure
 from matplotlib.patches import Rectangle
 from matplotlib.ticker import FuncFormatter, MaxNLocator, MultipleLocator
+from tiles import shown
 
 SPAN = 3600
 # In pixels. A board has 24 columns, and rows of a fixed height.
 WIDTH, ROW, GAP, HEAD, LINE, LETTER = 1400, 36, 4, 36, 17, 6.3
 DPI = 100
 COLOURS = ["#56a64b", "#f2cc0c", "#3274d9", "#ff780a", "#e02f44", "#8ab8ff", "#a352cc", "#1f60c4", "#19730e", "#c4162a"]
+NAMED = {"green": "#56a64b", "orange": "#ff780a", "red": "#e02f44", "gray": "#808080"}
 COUNTS = ["", " K", " Mil", " Bil", " Tri"]
 BYTES = [" B", " KiB", " MiB", " GiB", " TiB", " PiB"]
 DURATIONS = {"weeks": 604800, "days": 86400, "hours": 3600, "mins": 60, "s": 1, "ms": 1e-3, "µs": 1e-6, "ns": 1e-9}
@@ -80,9 +82,9 @@ class Picture:
         left, top, width, height = place
         return left / WIDTH, 1 - (top + height) / self.height, width / WIDTH, height / self.height
 
-    def box(self, place: Place) -> None:
+    def box(self, place: Place, colour: str = "white") -> None:
         x, y, width, height = self.part(place)
-        self.figure.add_artist(Rectangle((x, y), width, height, facecolor="white", edgecolor="#dddddd", linewidth=0.8, zorder=-1))
+        self.figure.add_artist(Rectangle((x, y), width, height, facecolor=colour, edgecolor="#dddddd", linewidth=0.8, zorder=-1))
 
     def write(self, x: float, y: float, text: str, size: float, colour: str = "#333333", **more: Any) -> None:
         self.figure.text(x / WIDTH, 1 - y / self.height, text, fontsize=size, color=colour, va="center", parse_math=False, **more)
@@ -134,7 +136,11 @@ class Drawing:
                 if len(lines) > 1:
                     picture.write(x, y - height / 7, name, 9, ha="center")
                     y += 8
-                picture.write(x, y, formatted(values[-1][1], defaults["unit"]), height / 7, weight="bold", ha="center")
+                word, colour = shown(defaults, values[-1][1])
+                if colour:
+                    picture.box((left + number * width / len(lines), top + 28, width / len(lines), height - 28), NAMED[colour])
+                text = word or formatted(values[-1][1], defaults["unit"])
+                picture.write(x, y, text, height / 7, "white" if colour else "#333333", weight="bold", ha="center")
         else:
             self.graph(picture, defaults, lines, place)
 

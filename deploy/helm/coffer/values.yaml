@@ -281,6 +281,8 @@ gateway:
   trustedProxies: []
   # Origins allowed to use gRPC-Web, such as https://files.example.org.
   webOrigins: []
+  # Serve the web console to users in gateway custody, and keep each client address on one gateway.
+  console: false
   autoscaling:
     # Scale on CPU usage.
     enabled: true
@@ -485,9 +487,13 @@ monitoring:
     enabled: false
     # Labels that the Prometheus Operator selects.
     labels: {}
+    # Address of the runbooks directory, for `runbook_url`. Empty: a relative path.
+    runbookUrl: ""
   dashboards:
     # Create ConfigMaps with Grafana dashboards.
     enabled: false
     # Labels that Grafana's sidecar selects.
     labels:
       grafana_dashboard: "1"
+    # Added to the dashboards' UIDs and titles, so that several releases can each install them.
+    suffix: ""

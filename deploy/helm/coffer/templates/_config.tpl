@@ -122,6 +122,9 @@ gateway.toml: |
   {{- with .Values.gateway.trustedProxies }}
   trusted_proxies = {{ toJson . }}
   {{- end }}
+  {{- if .Values.gateway.console }}
+  console = true
+  {{- end }}
   {{- with .Values.gateway.webOrigins }}
   web_origins = {{ toJson . }}
   {{- end }}

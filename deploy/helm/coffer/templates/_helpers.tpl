@@ -443,11 +443,33 @@ ipFamilies:
 {{- end }}
 {{- end -}}
 
+{{/* The job label of this release's metrics; empty if the chart does not determine it. */}}
+{{- define "coffer.job" -}}
+{{- range list .Values.monitoring.podMonitor .Values.monitoring.serviceMonitor }}
+{{- if (.).enabled }}
+{{- $isKnown := true }}
+{{- range concat (.relabelings | default list) (.metricRelabelings | default list) }}
+{{- if has .targetLabel (list "job" "namespace") }}{{ $isKnown = false }}{{ end }}
+{{- end }}
+{{- if $isKnown }}{{ $.Release.Namespace }}/{{ (include "coffer.metadata" (list $ "monitoring" "") | fromYaml).name }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* A Prometheus duration with one unit, in milliseconds. */}}
+{{- define "coffer.milliseconds" -}}
+{{- mul (regexFind "^[0-9]+" . | atoi) (get (dict "ms" 1 "s" 1000 "m" 60000 "h" 3600000) (regexFind "[a-z]+$" .)) -}}
+{{- end -}}
+
 {{- define "coffer.scrape" -}}
+{{- $interval := .interval | default "30s" -}}
+{{- $timeout := .scrapeTimeout | default "10s" -}}
+{{- /* The Prometheus Operator ignores a monitor whose timeout exceeds its interval. */ -}}
+{{- $isLonger := gt (include "coffer.milliseconds" $timeout | atoi) (include "coffer.milliseconds" $interval | atoi) -}}
 port: health
 path: /metrics
-interval: {{ .interval | default "30s" }}
-scrapeTimeout: {{ .scrapeTimeout | default "10s" }}
+interval: {{ $interval }}
+scrapeTimeout: {{ ternary $interval $timeout $isLonger }}
 {{- with .relabelings }}
 relabelings:
   {{- toYaml . | nindent 2 }}

@@ -2,6 +2,10 @@
 {{- $ingress := .Values.ingress }}
 {{- if not $ingress.hosts }}{{ fail "ingress.hosts must list at least one host" }}{{ end }}
 {{- $nginx := dict "passthrough" (dict "nginx.ingress.kubernetes.io/ssl-passthrough" "true") "reencrypt" (dict "nginx.ingress.kubernetes.io/backend-protocol" "GRPCS") }}
+{{- if .Values.gateway.console }}
+{{- /* The controller bypasses the Service's affinity, and its access log would contain download links. */}}
+{{- $_ := mergeOverwrite $nginx.reencrypt (dict "nginx.ingress.kubernetes.io/upstream-hash-by" "$binary_remote_addr" "nginx.ingress.kubernetes.io/enable-access-log" "false") }}
+{{- end }}
 {{- $annotations := $ingress.annotations }}
 {{- if eq $ingress.className "nginx" }}
 {{- $annotations = mergeOverwrite (dict) (get $nginx $ingress.tls.mode) $ingress.annotations }}

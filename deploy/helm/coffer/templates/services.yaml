@@ -21,6 +21,10 @@ metadata:
   {{- end }}
 spec:
   type: {{ $service.type }}
+  {{- if .Values.gateway.console }}
+  # Uploads and download links exist in one gateway only.
+  sessionAffinity: ClientIP
+  {{- end }}
   {{- include "coffer.ipFamilies" . | trim | nindent 2 }}
   {{- if ne $service.type "ClusterIP" }}
   externalTrafficPolicy: {{ $service.externalTrafficPolicy }}
