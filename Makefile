@@ -2,7 +2,7 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-.PHONY: help setup build dist image demo test soak soak-processes soak-churn check format big bench clean
+.PHONY: help setup build dist image demo test soak soak-processes soak-churn check format console big bench clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 24
@@ -38,6 +38,9 @@ check: setup ## Format and lints only
 
 format: ## Format the code
 	@cargo fmt --all
+
+console: ## Rebuild the web console's embedded files from crates/console/web (needs Node)
+	@scripts/web build
 
 big: build ## An 8 GiB file through a cluster, with every process's memory watched
 	@scripts/big target/release/coffer 8

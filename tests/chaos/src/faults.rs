@@ -49,7 +49,8 @@ impl Machine {
         ("LD_PRELOAD".to_owned(), library.display().to_string())
     }
 
-    fn switch(&self) -> PathBuf {
+    /// The file of this machine's [`Panel`].
+    pub fn switch(&self) -> PathBuf {
         self.dir.path().join("switch")
     }
 

@@ -22,12 +22,15 @@ use tempfile::TempDir;
 
 mod engine;
 pub mod faults;
+pub mod mount;
 pub mod networks;
 
 /// Everything a test waits for comes within this time, or the test fails.
 const PATIENCE: Duration = Duration::from_secs(90);
 /// How often a condition is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// Long waits for an expensive condition, such as one that starts a process, back off to this interval.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The `coffer` binary beside the test's own.
 pub fn coffer_binary() -> Result<PathBuf> {
@@ -592,11 +595,13 @@ pub fn peak_memory(pid: Pid) -> Result<u64> {
 pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Result<Option<T>>) -> Result<T> {
     let began = Instant::now();
     loop {
+        let polled = Instant::now();
         if let Some(value) = condition()? {
             return Ok(value);
         }
         ensure!(began.elapsed() < PATIENCE, "waited {} s for {what}", PATIENCE.as_secs());
-        thread::sleep(LOOK_EVERY);
+        let backoff = (began.elapsed() / 5).min(polled.elapsed() * 5);
+        thread::sleep(backoff.clamp(LOOK_EVERY, POLL_INTERVAL_MAX));
     }
 }
 

@@ -5,6 +5,7 @@
 /// The gRPC APIs, called directly.
 mod api {
     mod access;
+    pub(crate) mod audit;
     mod canary;
     mod doors;
     pub(crate) mod encrypted;
@@ -20,10 +21,12 @@ mod api {
 /// The commands of users and administrators.
 mod cli {
     mod administrators;
+    mod alerts;
     mod audit;
     mod bad_input;
     mod command_line;
     mod everyday;
+    mod mount;
     mod one_process;
     mod orders;
     mod sync;
@@ -59,6 +62,7 @@ mod faults {
 /// Tests that mostly wait for a timer.
 mod slow {
     mod lost;
+    mod mount_outage;
     mod operate;
     mod peers;
     mod purge;

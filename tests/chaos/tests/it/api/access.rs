@@ -44,6 +44,14 @@ const ROWS: &[(pb::AccessRole, &str, &[&str])] = &[
     (Admin, "PermissionsService", &["Restrict", "Share", "Unshare"]),
 ];
 
+/// Calls for the owner of a home, which `slow::purge` tests.
+const FOR_OWNERS: &[&str] = &[
+    "FilesService/GetHistorySize",
+    "FilesService/Purge",
+    "FilesService/CancelPurge",
+    "FilesService/SetRetentionRule",
+];
+
 /// Calls that name no path: what they are about is the caller's own.
 const PATHLESS: &[&str] = &[
     "FilesService/Register",
@@ -51,6 +59,7 @@ const PATHLESS: &[&str] = &[
     "FilesService/Logout",
     "FilesService/ChangePassword",
     "FilesService/GetQuota",
+    "FilesService/ListRetention",
     "FilesService/WriteUpload",
     "FilesService/FinishUpload",
     "FilesService/AbortUpload",
@@ -224,8 +233,11 @@ fn every_call_asks_for_the_role_it_needs() {
             calls.iter().map(move |call| (format!("{service}/{call}"), *role))
         })
         .collect();
-    let known: BTreeSet<String> =
-        rows.keys().cloned().chain(PATHLESS.iter().map(|call| (*call).to_owned())).collect();
+    let known: BTreeSet<String> = rows
+        .keys()
+        .cloned()
+        .chain(PATHLESS.iter().chain(FOR_OWNERS).map(|call| (*call).to_owned()))
+        .collect();
     let there: BTreeSet<String> = coffer_proto::methods()
         .iter()
         .filter_map(|(path, _)| path.strip_prefix("/coffer.v1."))

@@ -397,6 +397,12 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
     let mut refused = |answer: Result<(), Status>| errors.push(said(&answer.unwrap_err()));
     let wrong = "canary-files-wrong-password-6e6e".to_owned();
     refused(client.login(pb::LoginRequest { name, password: wrong }).await.map(drop));
+    let (path, password) = (
+        "/gwen/canary-nothing-here-2727".to_owned(),
+        "canary-files-wrong-password-6e6e".to_owned(),
+    );
+    let purge = pb::PurgeRequest { path, password, ..Default::default() };
+    refused(client.purge(with_token(token, purge)).await.map(drop));
     let missing = get("/gwen/canary-nothing-here-2727");
     refused(client.get(with_token(token, missing)).await.map(drop));
     let foreign = get("/alice/canary-not-yours-4949");

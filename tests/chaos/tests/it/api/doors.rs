@@ -52,7 +52,12 @@ const DOORS: &[(Door, &str, &[&str])] = &[
         "coffer.v1.DirectoryService",
         &["Read", "List", "ListVersions", "IssueWriteTicket"],
     ),
-    (Door::Session, "coffer.v1.AuditService", &["ListEvents"]),
+    (
+        Door::Session,
+        "coffer.v1.AuditService",
+        &["ListEvents", "ListFindings", "WatchFile", "ReportFinding"],
+    ),
+    (Door::Signed, "coffer.v1.AuditService", &["ExpectFinding", "ListWatchedFiles", "UnwatchFile"]),
     (
         Door::Session,
         "coffer.v1.PeersService",
@@ -90,6 +95,11 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "ListVersions",
             "Find",
             "GetQuota",
+            "GetHistorySize",
+            "Purge",
+            "CancelPurge",
+            "SetRetentionRule",
+            "ListRetention",
         ],
     ),
     (
@@ -133,6 +143,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "TakeLead",
         ],
     ),
+    (Door::Closed, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
     (Door::Closed, "coffer.internal.v1.JoinService", &["FindSeat", "Join"]),
     (Door::Closed, "coffer.internal.v1.SnapshotService", &["StreamSnapshot"]),
 ];

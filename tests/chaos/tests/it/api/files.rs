@@ -310,7 +310,12 @@ fn a_file_keeps_its_time_and_can_be_compared() {
 
         for path in ["/alice/new/below/put", "/alice/other/stream", "/alice/third/pieces"] {
             for with_sha256 in [true, false] {
-                let stat = pb::StatRequest { path: path.to_owned(), with_sha256, at: None };
+                let stat = pb::StatRequest {
+                    path: path.to_owned(),
+                    with_sha256,
+                    at: None,
+                    ..Default::default()
+                };
                 let stat = client.stat(with_token(&token, stat)).await.unwrap().into_inner();
                 let file = stat.file.unwrap();
                 assert_eq!(file.modified_at, modified_at, "{path}");

@@ -43,7 +43,7 @@ fn the_cli_and_the_api_have_the_same_effects() {
         alice("group create team", 0);
         alice("group add team bob", 0);
         alice("send team hello", 0);
-        let list = pb::ListMessagesRequest { all: true, from: "alice".into() };
+        let list = pb::ListMessagesRequest { all: true, from: "alice".into(), sent: false };
         let inbox = peers.list_messages(with_token(&bob, list.clone())).await.unwrap().into_inner();
         let listed: Vec<_> = inbox.messages.iter().map(|it| (&*it.name, &*it.group)).collect();
         assert_eq!(listed, [("a.jpg", ""), ("b.jpg", ""), ("", ""), ("album", ""), ("", "team")]);

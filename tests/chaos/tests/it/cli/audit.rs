@@ -127,6 +127,9 @@ fn every_kind_of_change_is_written_down() {
     alice(&["group", "create", "authors"]);
     alice(&["group", "add", "authors", "bob"]);
     cluster.coffer("bob", &["group", "leave", "authors"]).unwrap();
+    alice(&["retention", "set", "/alice", "daily:1y"]);
+    alice(&["purge", "--yes", "/alice"]);
+    alice(&["purge", "--cancel", "/alice"]);
     alice(&["passwd", "--new-password-file", password]);
     let log_in = ["login", "alice", "--password-file", password];
     alice(&log_in);
@@ -251,5 +254,62 @@ fn changed_lines_are_found() {
         assert_eq!(checked.status.code(), Some(10), "{what}: {checked:?}");
         cluster.stop().unwrap();
         fs::write(&file, &now).unwrap();
+    }
+}
+
+/// The log says how access changed and keeps denials apart from failures, as soon as a command has returned.
+#[test]
+fn changes_of_access_and_denials_stand_out() {
+    let cluster = Cluster::start().unwrap();
+    let note = cluster.work_dir().unwrap().join("note");
+    fs::write(&note, "text").unwrap();
+    let alice = |args: &[&str]| cluster.coffer("alice", args).unwrap();
+    for user in ["alice", "bob"] {
+        cluster.coffer(user, &["register", user]).unwrap();
+    }
+    alice(&["mkdir", "/alice/d"]);
+    alice(&["put", note.to_str().unwrap(), "/alice/d/f"]);
+    alice(&["share", "/alice/d", "bob"]);
+    alice(&["share", "/alice/d", "bob", "--role", "writer", "--until", "2 days"]);
+    cluster.coffer("bob", &["cat", "/alice/d/f"]).unwrap();
+    alice(&["unshare", "/alice/d", "bob"]);
+    let shares = alice(&["audit", "log", "--action", "share"]);
+    for (line, told) in
+        shares.lines().zip([", bob as reader ", ", bob as writer until 2", ", revoked bob "])
+    {
+        assert!(line.contains(told), "{shares}");
+    }
+    assert_eq!(shares.lines().count(), 3, "{shares}");
+    assert_eq!(json(&cluster, "alice", &["--action", "unshare"])[0]["revoked"][0], "bob");
+    alice(&["publish", "/alice/d", "--yes"]);
+    assert_eq!(json(&cluster, "alice", &["--action", "publish"])[0]["about"][0], "/alice/public/d");
+
+    // Neither a stream that its client ends, nor looking at one's own log after a revocation, is a denial.
+    let mut peer =
+        cluster.spawn("bob", &["peer", "--listen", "127.0.0.1:0", "--no-announce"]).unwrap();
+    wait_for("the peer", || Ok(cluster.coffer("bob", &["peers"])?.contains("bob").then_some(())))
+        .unwrap();
+    peer.kill().unwrap();
+    peer.wait().unwrap();
+    let watched = rows(&cluster, "bob", &["--all"], |row| row["action"] == "watch_peers");
+    assert!(
+        watched.iter().all(|row| row["action"] != "watch_peers" || row["decision"] == "allowed"),
+        "{watched:?}"
+    );
+    assert_eq!(json(&cluster, "bob", &["--denied"]), [Value::Null; 0]);
+    assert!(!cluster.run("bob", &["mkdir", "/alice/public/d/new"]).unwrap().status.success());
+    alice(&["quota", "set", "--user", "alice", "1", "--admin-key", &admin(&cluster)]);
+    assert!(
+        !cluster
+            .run("alice", &["put", note.to_str().unwrap(), "/alice/g"])
+            .unwrap()
+            .status
+            .success()
+    );
+    for (option, told) in
+        [("--denied", " denied (DENIED)"), ("--failed", " failed (QUOTA_EXCEEDED)")]
+    {
+        let lines = alice(&["audit", "log", option]);
+        assert!(!lines.is_empty() && lines.lines().all(|line| line.contains(told)), "{lines}");
     }
 }

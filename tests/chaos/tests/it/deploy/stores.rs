@@ -13,7 +13,7 @@ use coffer_chaos::faults::{Machine, Settings};
 use coffer_chaos::networks::Networks;
 use coffer_chaos::{coffer_binary, password, wait_for};
 use coffer_metadata_core::state::CORE_VERSION_MAX;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tempfile::TempDir;
 
 /// When the script starts writing a store, in Unix seconds.
@@ -153,11 +153,32 @@ fn a_store_of_core_version_3_opens() {
     // Version numbers keep the meaning they had in that release.
     store.reads("alice", "--version 1 /alice/replaced", "spare");
     check_files(&store);
+    check_purge(&store);
+}
+
+/// The history of an earlier release can be purged.
+fn check_purge(store: &Store) {
+    store.coffer("alice", "cluster set purge-hold 0s --dir cluster");
+    store.coffer("alice", "purge --yes /alice");
+    wait_for("the purge", || Ok((store.json("purge --list") == json!([])).then_some(()))).unwrap();
+    let quota = store.json("quota");
+    assert!(quota["version_bytes"] == 0 && quota["trash_bytes"] == 0, "{quota}");
+    store.coffer("alice", "check /alice");
+    store.cannot_read("alice", "--version 1 /alice/chunked");
 }
 
 #[test]
 fn a_store_of_core_version_7_opens() {
-    let store = Store::open("71323e64ff66", &["alice", "bob", "carol", "dave"]);
+    check_sharing("71323e64ff66");
+}
+
+#[test]
+fn a_store_of_core_version_8_opens() {
+    check_sharing("14f6e99929c3");
+}
+
+fn check_sharing(commit: &str) {
+    let store = Store::open(commit, &["alice", "bob", "carol", "dave"]);
     for (users, what, content) in [
         ("alice bob", "/alice/project/file", "rotated"),
         ("alice bob", "--version 1 /alice/project/file", "project"),
@@ -203,4 +224,5 @@ fn a_store_of_core_version_7_opens() {
     store.reads("carol", "/team/before", "before");
     store.writes("carol", "/team/before");
     store.coffer("bob", "send alice --text again");
+    check_purge(&store);
 }

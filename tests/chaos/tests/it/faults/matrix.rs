@@ -219,11 +219,17 @@ fn a_machine_that_fails_its_process_loses_nothing() {
     );
 }
 
-/// Goal: bytes that rot in any kind of file are refused or mended. Method: each kind of file in turn.
+const fn stopped(part: Part, how: How, role: Role) -> (Fault, Role) {
+    (Fault::DamageStopped(part, how), role)
+}
+
+const fn running(part: Part, how: How, role: Role) -> (Fault, Role) {
+    (Fault::DamageRunning(part, how), role)
+}
+
+/// Corruption in a node's segments or index is rejected or repaired.
 #[test]
-fn damaged_files_are_refused_or_mended() {
-    let stopped = |part, how, role| (Fault::DamageStopped(part, how), role);
-    let running = |part, how, role| (Fault::DamageRunning(part, how), role);
+fn damaged_chunk_files_are_refused_or_mended() {
     play_all(
         3,
         SCRUB_OFTEN,
@@ -233,6 +239,17 @@ fn damaged_files_are_refused_or_mended() {
             stopped(Part::Segment, How::Zero, Role::Storage),
             stopped(Part::Index, How::Flip, Role::Storage),
             running(Part::Index, How::Truncate, Role::Storage),
+        ]),
+    );
+}
+
+/// So is corruption in a server's other files, which no scrub reads.
+#[test]
+fn other_damaged_files_are_refused_or_mended() {
+    play_all(
+        3,
+        SCRUB_RARELY,
+        &one_by_one(&[
             stopped(Part::Store, How::Flip, Role::Follower),
             stopped(Part::Log, How::Flip, Role::Follower),
             stopped(Part::Log, How::Truncate, Role::Follower),

@@ -3,7 +3,12 @@
 use std::path::Path;
 
 use coffer_chaos::{Cluster, noise, wait_for};
-use coffer_proto::v1::GetStatusResponse;
+use coffer_proto::v1::{self as pb, GetStatusResponse};
+use serde_json::{Value, json};
+use tonic::Code;
+
+use crate::api::encrypted::channel;
+use crate::api::files::{files, get, put, reason, register, with_token};
 
 const MIB: u64 = 1 << 20;
 
@@ -103,4 +108,170 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
     cluster.coffer("alice", &["get", "/alice/kept", got.to_str().unwrap()]).unwrap();
     assert!(std::fs::read(got).unwrap() == kept);
     assert!(status().nodes.iter().all(|node| node.missing_chunks == 0));
+}
+
+/// The interval between comparisons keeps its default of six hours.
+#[test]
+fn a_full_cluster_reclaims_purged_files_and_says_when() {
+    let settings = [
+        ("COFFER_STORAGE__CAPACITY", "4200KiB"),
+        ("COFFER_STORAGE__HOLD", "45s"),
+        ("COFFER_STORAGE__POLL_EVERY", "100ms"),
+        ("COFFER_STORAGE__REPORT_EVERY", "500ms"),
+    ];
+    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let alice = |args: &[&str]| cluster.coffer("alice", args);
+    alice(&["register", "alice"]).unwrap();
+    let (dir, file) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("file"));
+    alice(&["order", "retention", "0s", "--dir", dir.to_str().unwrap()]).unwrap();
+    std::fs::write(&file, noise(1, 4 * MIB as usize)).unwrap();
+    let put = |to: &str| alice(&["put", file.to_str().unwrap(), to]);
+    put("/alice/first").unwrap();
+    assert!(put("/alice/second").unwrap_err().to_string().contains("out of space"));
+
+    alice(&["rm", "/alice/first"]).unwrap();
+    let told = || Ok(alice(&["status"])?.contains("reclaim   12 MiB on all nodes").then_some(()));
+    wait_for("the status to announce the space", told).unwrap();
+    wait_for("the space", || Ok(put("/alice/second").ok())).unwrap();
+}
+
+/// Proves S73 of docs/semantics.md.
+#[test]
+fn a_user_whose_quota_is_full_purges_and_the_disks_shrink() {
+    let settings = [
+        ("COFFER_STORAGE__HOLD", "15s"),
+        ("COFFER_STORAGE__COMPARE_EVERY", "1s"),
+        ("COFFER_STORAGE__COMPACT_EVERY", "1s"),
+        ("COFFER_STORAGE__SEGMENT_BYTES", "4MiB"),
+    ];
+    let cluster = Cluster::start_set(0, &settings).unwrap();
+    let (dir, file) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("file"));
+    let run = |line: &str| cluster.coffer("alice", &line.split(' ').collect::<Vec<_>>());
+    let json = |line: &str| -> Value {
+        serde_json::from_str(&run(&format!("--json {line}")).unwrap()).unwrap()
+    };
+    let admin = |line: &str| run(&format!("{line} --dir {}", dir.display())).unwrap();
+    let put = |seed, to: &str| {
+        std::fs::write(&file, noise(seed, 6 * MIB as usize)).unwrap();
+        run(&format!("put {} /alice/{to}", file.display()))
+    };
+    run("register alice").unwrap();
+    admin("quota set 20M");
+    for (seed, to) in [(1, "file"), (2, "file"), (3, "deleted")] {
+        put(seed, to).unwrap();
+    }
+    run("rm /alice/deleted").unwrap();
+    assert!(format!("{:#}", put(4, "new").unwrap_err()).contains("coffer purge"));
+    for sizes in [json("quota"), json("du --versions -s"), json("purge -n /alice")] {
+        let mib = |key: &str| sizes[key].as_u64().unwrap() / MIB;
+        assert_eq!((mib("version_bytes"), mib("trash_bytes")), (6, 6), "{sizes}");
+    }
+
+    assert!(run("purge /alice").is_err(), "it needs a confirmation");
+    let mut stolen = cluster.command("alice", &["purge", "--yes", "/alice"]).unwrap();
+    assert!(!stolen.env("COFFER_PASSWORD", "a guess").output().unwrap().status.success());
+    assert_eq!(json("purge --list"), json!([]));
+    run("purge --yes /alice").unwrap();
+    let login = cluster.run("alice", &["login", "alice"]).unwrap();
+    assert!(String::from_utf8_lossy(&login.stderr).contains("a purge of /alice"), "{login:?}");
+    assert_eq!(json("purge --cancel /alice")[0]["author_name"], "alice");
+    run("purge --yes /alice").unwrap();
+    admin("cluster set purge-hold 0s");
+    wait_for("the purge", || Ok((json("purge --list") == json!([])).then_some(()))).unwrap();
+    assert_eq!(json("quota")["used_bytes"].as_u64().unwrap() / MIB, 6);
+    wait_for("the disks to shrink", || {
+        let nodes = ["storage-1", "storage-2", "storage-3"];
+        Ok(nodes.iter().all(|node| segment_bytes(&cluster, node) <= 12 * MIB).then_some(()))
+    })
+    .unwrap();
+    assert!(
+        cluster.run("alice", &["cat", "/alice/file"]).unwrap().stdout == noise(2, 6 * MIB as usize)
+    );
+
+    put(4, "file").unwrap();
+    admin("cluster set retention 0s");
+    run("retention set /alice none").unwrap();
+    assert_eq!(json("retention list")["rules"][0]["rule"], "none");
+    wait_for("the rule", || Ok((json("quota")["version_bytes"] == 0).then_some(()))).unwrap();
+}
+
+#[test]
+fn the_files_api_purges_for_the_owner_with_the_password() {
+    let cluster = Cluster::start().unwrap();
+    let dir = cluster.cluster_dir();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let channel = runtime.block_on(async { channel(&cluster, &cluster.address) });
+    let password = |name: &str| format!("canary-password-of-{name}-31d6");
+    let (path, mut files) = (|| "/alice/docs".to_owned(), files(&channel));
+    let alice = runtime.block_on(async {
+        let (alice, bob) = (register(&channel, "alice").await, register(&channel, "bob").await);
+        files
+            .make_directory(with_token(
+                &alice,
+                pb::MakeDirectoryRequest { path: path(), parents: false },
+            ))
+            .await
+            .unwrap();
+        let share = pb::ShareRequest {
+            path: path(),
+            user: "bob".to_owned(),
+            role: pb::AccessRole::Admin.into(),
+            ..Default::default()
+        };
+        let mut permissions =
+            pb::permissions_service_client::PermissionsServiceClient::new(channel.clone());
+        permissions.share(with_token(&alice, share)).await.unwrap();
+        for text in ["first", "second"] {
+            put(&channel, &bob, "/alice/docs/file", text).await.unwrap();
+        }
+        let purge = |name| pb::PurgeRequest {
+            path: path(),
+            password: password(name),
+            ..Default::default()
+        };
+        let rule = |name, rule: &str| pb::SetRetentionRuleRequest {
+            path: path(),
+            password: password(name),
+            rule: rule.to_owned(),
+        };
+        let (size, cancel) =
+            (pb::GetHistorySizeRequest { path: path() }, pb::CancelPurgeRequest { path: path() });
+        for denied in [
+            files.purge(with_token(&bob, purge("bob"))).await.map(drop),
+            files.set_retention_rule(with_token(&bob, rule("bob", "none"))).await.map(drop),
+            files.get_history_size(with_token(&bob, size.clone())).await.map(drop),
+            files.cancel_purge(with_token(&bob, cancel.clone())).await.map(drop),
+        ] {
+            assert_eq!(denied.unwrap_err().code(), Code::PermissionDenied);
+        }
+        let wrong = files.purge(with_token(&alice, purge("bob"))).await;
+        assert_eq!(reason(&wrong.unwrap_err()), "WRONG_PASSWORD");
+        let invalid = files.set_retention_rule(with_token(&alice, rule("alice", "daily"))).await;
+        assert_eq!(reason(&invalid.unwrap_err()), "ARGUMENT_INVALID");
+        assert!(
+            files.get_history_size(with_token(&alice, size)).await.unwrap().get_ref().version_bytes
+                > 0
+        );
+        files.set_retention_rule(with_token(&alice, rule("alice", "Daily:365d"))).await.unwrap();
+        files.purge(with_token(&alice, purge("alice"))).await.unwrap();
+        files.cancel_purge(with_token(&alice, cancel)).await.unwrap();
+        files.purge(with_token(&alice, purge("alice"))).await.unwrap();
+        alice
+    });
+    let mut list = || {
+        let request = with_token(&alice, pb::ListRetentionRequest::default());
+        runtime.block_on(files.list_retention(request)).unwrap().into_inner()
+    };
+    let pb::ListRetentionResponse { rules, purges } = list();
+    assert_eq!((rules[0].rule.as_str(), purges.len(), &purges[0].path), ("daily:1y", 1, &path()));
+    let hold = ["cluster", "set", "purge-hold", "0s", "--dir", dir.to_str().unwrap()];
+    cluster.coffer("operator", &hold).unwrap();
+    wait_for("the purge", || Ok(list().purges.is_empty().then_some(()))).unwrap();
+    let first =
+        pb::GetRequest { path: "/alice/docs/file".to_owned(), version: 1, ..Default::default() };
+    assert_eq!(
+        runtime.block_on(files.get(with_token(&alice, first))).unwrap_err().code(),
+        Code::NotFound
+    );
+    assert_eq!(runtime.block_on(get(&channel, &alice, "/alice/docs/file")).unwrap(), "second");
 }

@@ -190,10 +190,19 @@ impl Kubernetes {
     }
 
     /// Waits until all pods are those that the objects ask for, and have been ready for long enough. Gives how long
-    /// that took.
+    /// that took. A rollout replaces pods one after the other, so the deadline applies to each.
     pub(crate) fn settle(&mut self, what: &str) -> Result<Duration> {
         let began = Instant::now();
-        let settled = wait_for(what, || Ok(self.step()?.then_some(began.elapsed())));
+        let settled = loop {
+            let started = self.started;
+            let progress = wait_for(what, || {
+                let is_settled = self.step()?;
+                Ok((is_settled || self.started > started).then_some(is_settled))
+            });
+            if !matches!(progress, Ok(false)) {
+                break progress.map(|_| began.elapsed());
+            }
+        };
         if settled.is_err() {
             for pod in self.pods.iter().filter(|pod| !pod.is_ready()) {
                 eprintln!("{} is not ready:\n{}\n", pod.name, pod.end_of_log());

@@ -42,6 +42,10 @@ const LAST_WORDS: &str = "/dev/termination-log";
 /// Where control groups are.
 const GROUPS: &str = "/sys/fs/cgroup";
 
+/// The share of CPU time of all pods together, in threads outside the group. By default, a group gets the share of one
+/// thread, so on a busy machine ten pods would starve.
+const CPU_WEIGHT_THREADS: u32 = 16;
+
 /// In the machine's network: a cable, one end of it in the bridge; then the pod's own namespaces.
 const OUTSIDE: &str = r#"
 ip link add name "$LINK" type veth peer name "$LINK-p"
@@ -538,6 +542,11 @@ fn join_groups(plan: &Plan, number: u32) -> Result<Vec<PathBuf>> {
                 for parent in [&root, &above] {
                     fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))?;
                 }
+            }
+            if controller == "cpu" {
+                let (file, thread) =
+                    if unified { ("cpu.weight", 100) } else { ("cpu.shares", 1024) };
+                fs::write(above.join(file), (thread * CPU_WEIGHT_THREADS).to_string())?;
             }
             fs::write(group.join(file), bound)
         });

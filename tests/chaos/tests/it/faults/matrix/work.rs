@@ -23,6 +23,8 @@ use super::ledger::{Errand, Ledger, Pen, Way, Why};
 pub(crate) const CLIENTS: usize = 5;
 /// Names that all clients write, remove, rename over and read.
 const SHARED: u64 = 6;
+/// Without a pause, the clients would use every core while the test only waits for a fault to end.
+const PAUSE: std::time::Duration = std::time::Duration::from_millis(100);
 /// Clients without an errand slow down until all errands are done, which leaves the CPU to the long ones.
 const PAUSE_DURING_ERRANDS: std::time::Duration = std::time::Duration::from_millis(250);
 
@@ -72,9 +74,8 @@ impl Client {
                     done
                 }
                 None => {
-                    if !self.pen.ledger.left().is_empty() {
-                        tokio::time::sleep(PAUSE_DURING_ERRANDS).await;
-                    }
+                    let is_idle = self.pen.ledger.left().is_empty();
+                    tokio::time::sleep(if is_idle { PAUSE } else { PAUSE_DURING_ERRANDS }).await;
                     self.anything().await
                 }
             };
