@@ -3,8 +3,6 @@
 //! Which ones there are is known from the audit log, by the word of servers; whether one is open, and that the user has opened
 //! it, is proven.
 
-use std::collections::BTreeMap;
-
 use coffer_model::audit::EventQuery;
 use coffer_model::hash::Hash;
 use coffer_model::object::{Leaf, LeafHash, Object, SessionLeaf};
@@ -56,38 +54,38 @@ struct Opened {
 }
 
 impl Session {
-    /// The sessions of the user that are open, the oldest first.
+    /// The user's open sessions, oldest first. The order is that of the audit log, because the start time in a certificate
+    /// is only the client's estimate.
     pub async fn open_sessions(&self) -> Result<Vec<SessionInfo>, ClientError> {
         let mut opened = self.opened_lately().await?;
         let this = self.connection().login().credentials.certificate();
-        opened.entry(this).or_default();
-        let ids: Vec<CertificateHash> = opened.keys().copied().collect();
+        if opened.iter().all(|(id, _)| *id != this) {
+            opened.insert(0, (this, Opened::default()));
+        }
         let mut open = Vec::new();
-        for some in ids.chunks(QUERIES_PER_READ) {
+        for some in opened.chunks(QUERIES_PER_READ) {
             let leaves = futures_util::future::try_join_all(
-                some.iter().map(|id| self.metadata.session_leaf(*id)),
+                some.iter().map(|(id, _)| self.metadata.session_leaf(*id)),
             )
             .await?;
-            for (id, leaf) in some.iter().zip(leaves) {
+            for ((id, Opened { from, program }), leaf) in some.iter().zip(leaves) {
                 let Some(SessionLeaf { certificate, closed }) = leaf else { continue };
                 let content = &certificate.certificate;
                 let is_own = content.principal == self.principal();
                 if !is_own || closed || content.expires <= self.connection().clock.now() {
                     continue;
                 }
-                let Opened { from, program } = opened.remove(id).unwrap_or_default();
                 open.push(SessionInfo {
                     id: *id,
                     began_ms: content.issued.unix_ms(),
                     expires_ms: content.expires.unix_ms(),
                     is_this: *id == this,
-                    from,
-                    program,
+                    from: from.clone(),
+                    program: program.clone(),
                     certificate,
                 });
             }
         }
-        open.sort_by_key(|session| (session.began_ms, session.id));
         Ok(open)
     }
 
@@ -112,7 +110,7 @@ impl Session {
     }
 
     /// Sessions that may still be open: those that began within the time that one lasts, and after the last end of all.
-    async fn opened_lately(&self) -> Result<BTreeMap<CertificateHash, Opened>, ClientError> {
+    async fn opened_lately(&self) -> Result<Vec<(CertificateHash, Opened)>, ClientError> {
         let query = EventQuery {
             since_ms: own_ms().saturating_sub(SESSION_MS_MAX + CLOCKS_MS),
             user: self.name().to_string(),
@@ -133,12 +131,14 @@ impl Session {
             let Some(id) = event.text("session").and_then(hash_of) else { continue };
             let text = |field| event.text(field).map(str::to_owned);
             let place = Opened { from: text("from"), program: text("user_agent") };
-            opened.push((CertificateHash::from_hash(id), place));
+            let id = CertificateHash::from_hash(id);
+            opened.retain(|(known, _)| *known != id);
+            opened.push((id, place));
             if opened.len() > SESSIONS_MAX {
                 opened.remove(0);
             }
         }
-        Ok(opened.into_iter().collect())
+        Ok(opened)
     }
 
     /// Ends the session in the log, so that its key counts no more. The caller wipes the session file,

@@ -42,13 +42,14 @@ test("a new user registers, changes the password and recovers the account", asyn
   await expect(badge).toBeVisible();
   if (mode === "gateway") await guest.cli.run("login", name);
   expect(await guest.cli.run("cat", `/${name}/first`)).toBe("first");
+  if (mode === "gateway") await guest.cli.run("logout");
 
   const laptop = guest.machine();
   await laptop.run("login", name);
   await page.getByRole("link", { name: /^Account/ }).click();
   await expect(page.getByText((await laptop.run("fingerprint")).trim())).toBeVisible();
   const revoked = page.waitForResponse("**/EndSession");
-  await button(page, "Revoke").first().click();
+  await button(page, "Revoke").click();
   await revoked;
   await expect(laptop.run("ls", `/${name}`)).rejects.toMatchObject({ code: 8 });
   await button(page, "Change password").click();
