@@ -55,7 +55,7 @@ impl MountArgs {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
-        // Each FUSE thread would otherwise pin several huge pages that it barely uses. A failure costs only memory.
+        // Each thread would otherwise pin several huge pages that it barely uses. A failure costs only memory.
         rustix::thread::disable_transparent_huge_pages(true).ok();
         let root = self.remote.as_deref().map(path).transpose()?;
         let serve = async |session: &Session| {
