@@ -104,9 +104,12 @@ impl Metadata {
     /// Whether the user can read a path only because it is published.
     pub(crate) async fn is_public(&self, path: &RemotePath) -> Result<bool, ClientError> {
         let covers = |list: ShareList| list.roots.iter().any(|root| root.path.contains(path));
-        Ok(path.home().is_some_and(|home| home != self.name())
-            && !covers(self.own_shares().await?)
-            && covers(self.public_shares().await?))
+        if path.home().is_none_or(|home| home == self.name()) || covers(self.own_shares().await?) {
+            return Ok(false);
+        }
+        // It may have been shared or published just now.
+        self.forget_shares();
+        Ok(!covers(self.own_shares().await?) && covers(self.public_shares().await?))
     }
 
     /// Invalidates the cached lists.

@@ -199,3 +199,15 @@ async fn moving_keeps_a_source_that_changes_during_the_copy() {
     assert!(matches!(moving.await, Err(ClientError::Conflict { .. })));
     assert_eq!(names(ada, "/ada/d").await, ["a", "late"]);
 }
+
+#[tokio::test]
+async fn a_publication_can_be_copied_at_once() {
+    let people = People::new().await;
+    let (ada, bob) = (&people.world.session, people.join("bob").await);
+    create(ada, &["/ada/f"]).await;
+    // This caches the lists of shares and publications.
+    read(&bob, "/ada/public/f").await.unwrap_err();
+    publish(ada, "/ada/f", &COPY).await.unwrap();
+    let snapshot = bob.snapshot(&path("/ada/public/f")).await.unwrap();
+    assert_eq!(read(&snapshot, "/ada/public/f").await.unwrap(), b"x");
+}
