@@ -168,7 +168,9 @@ async fn only_its_user_is_told_what_a_home_uses() {
 
     let home = alice.home.as_bytes().to_vec().into();
     let principal = alice.principal.as_bytes().to_vec().into();
-    let nothing_more = pb::FindHomeResponse { home, principal, ..Default::default() };
+    // The custody is public, so that a gateway's login page can warn before a password is entered.
+    let nothing_more =
+        pb::FindHomeResponse { home, principal, local_custody: true, ..Default::default() };
     for stranger in [Request::new(of_alice()), bob.request(of_alice())] {
         assert_eq!(find(stranger).await.unwrap().into_inner(), nothing_more);
     }
