@@ -330,9 +330,8 @@ fn announce(
     println!("  logs         {}/<server>/log", dir.display());
     println!();
     if let Some(link) = console {
-        println!(
-            "open the web console (the link works once, for two minutes; Enter prints a new one):"
-        );
+        let renewal = if std::io::stdin().is_terminal() { "; Enter prints a new one" } else { "" };
+        println!("open the web console (the link works once, for two minutes{renewal}):");
         println!("  {link}");
         println!();
     }

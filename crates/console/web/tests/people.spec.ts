@@ -7,6 +7,9 @@ test("a folder is shared, moved into, restricted and revoked", async ({ app, pag
   await app.cli.put(`${app.home}/note`, "note");
   await app.open(page);
   await choose(page, "team", "Share");
+  await page.getByLabel("User or group").fill(app.name);
+  await button(page, "Share").click();
+  await expect(page.getByRole("alert")).toContainText(`already belongs to ${app.name}`);
   await page.getByLabel("User or group").fill(` ${bob.name.toUpperCase()}`);
   await page.getByLabel("Until").fill("2099-01-31");
   await button(page, "Share").click();
@@ -52,6 +55,7 @@ test("a folder is shared, moved into, restricted and revoked", async ({ app, pag
       .first(),
   ).toContainText("Denied");
   await expect(page.locator("summary").filter({ hasText: "revoked" })).toHaveCount(0);
+  await expect(page.locator("summary").filter({ hasText: `${app.name} could not look` })).toHaveCount(0);
 });
 
 test("a guest has the rights of the share, through a rename and until it is revoked", async ({ app, page }) => {

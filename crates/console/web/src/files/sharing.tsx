@@ -7,7 +7,7 @@ import { api } from "../api/client";
 import { type AccessGrant, AccessRole } from "../gen/coffer/v1/permissions_pb";
 import { localInput, quoted, when } from "../lib/format";
 import { refresh, useLoad } from "../lib/load";
-import { nameOf, parentOf } from "../lib/paths";
+import { homeOf, nameOf, parentOf } from "../lib/paths";
 import { href } from "../lib/route";
 import { Person, withKeyCheck } from "../people/person";
 import { Button, Field, Name, Notice, Select } from "../ui/basics";
@@ -77,6 +77,7 @@ function Invite({ path }: { path: string }): VNode {
   const [role, setRole] = useState(String(AccessRole.READER));
   const share = async (value: Values, form: HTMLFormElement): Promise<void> => {
     const user = userName(value("user"));
+    if (user === homeOf(path)) throw new Error(`This item already belongs to ${user}`);
     const until = value("until") ? timestampFromDate(new Date(`${value("until")}T23:59:59`)) : undefined;
     const { pathClashes } = await withKeyCheck(user, () =>
       api.permissions.share({ path, user, role: Number(role), until }),

@@ -30,6 +30,7 @@ export function splitName(name: string): [string, string] {
 /** Rejects what the server would read as a path. It checks everything else itself. */
 export function checkedName(name: string): string {
   if (name.includes("/")) throw new Error("A name cannot contain a slash");
-  if (["", ".", ".."].includes(name.trim())) throw new Error("Enter a name other than “.” or “..”");
+  if (!name.trim()) throw new Error("Enter a name");
+  if ([".", ".."].includes(name.trim())) throw new Error("Enter a name other than “.” or “..”");
   return name;
 }

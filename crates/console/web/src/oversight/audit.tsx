@@ -68,6 +68,7 @@ export function Audit(): VNode {
           actions,
           refused: Boolean(refused),
           traceId: trace,
+          withLookups: kind === "all",
         }}
       />
     </Page>

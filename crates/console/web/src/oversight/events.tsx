@@ -54,8 +54,16 @@ export interface Filter {
   series?: EventSeries;
   refused?: boolean;
   traceId?: string;
+  /** Whether to include the lookups that clients make in order to show paths in this log. */
+  withLookups?: boolean;
   /** How far back to look; all of the log by default. */
   hours?: number;
+}
+
+/** A conflict, after which clients retry, or one's own bookkeeping of messages. */
+function isNoise({ decision, reason, user, paths }: AuditRecord): boolean {
+  if (decision !== "allowed") return reason === "VERSION_CONFLICT";
+  return user === me.peek().name && isInternal(paths[0] ?? "");
 }
 
 function Sentence({ record }: { record: AuditRecord }): VNode {
@@ -116,10 +124,9 @@ export function Events({ filter }: { filter: Filter }): VNode {
         { ...filter, sinceMs, pageToken, pageSize: 100, newestFirst: true },
         { signal },
       );
-      // One's own bookkeeping of messages is shown only among all events.
-      const isNoise = (record: AuditRecord): boolean =>
-        record.decision === "allowed" && record.user === me.peek().name && isInternal(record.paths[0] ?? "");
-      const records = page.records.filter((record) => !filter.actions?.length || !isNoise(record));
+      const records = page.records
+        .filter((record) => filter.withLookups || record.operation !== "find_path")
+        .filter((record) => !filter.actions?.length || filter.refused || !isNoise(record));
       for (const { paths } of records) paths.sort((a, b) => Number(b === filter.path) - Number(a === filter.path));
       const gap = `${count(page.unreachableMembers.length, "metadata member")} did not answer, so events may be missing.`;
       return [page.unreachableMembers.length > 0 ? [gap, ...records] : records, page.nextPageToken];

@@ -21,6 +21,9 @@ import { attempt } from "../ui/toasts";
 import { type Inbox, markRead, send } from "./conversations";
 import { showFingerprint } from "./person";
 
+/** The limit of `SendMessage`. */
+const TEXT_BYTES_MAX = 4096;
+
 function start(): Promise<void> {
   return ask({
     title: "New message",
@@ -82,7 +85,9 @@ function Composer({ to }: { to: string }): VNode {
     <Form
       class="inline composer"
       onSubmit={async (value, form) => {
-        await send(to, { case: "text", value: value("text").replaceAll("\r\n", "\n") });
+        const text = value("text").replaceAll("\r\n", "\n");
+        if (new Blob([text]).size > TEXT_BYTES_MAX) throw new Error("This message is too long. Send it as a file");
+        await send(to, { case: "text", value: text });
         form.reset();
       }}
     >
@@ -128,7 +133,7 @@ function Conversation({ name, inbox }: { name: string; inbox: Inbox }): VNode {
         {isRequest && (
           <Notice tone="info">
             <div class="line">
-              <span class="grow">You have not been in contact with {name}. Be careful with their files and links.</span>
+              <span class="grow">{name} is not one of your contacts. Be careful with their files and links.</span>
               <Button label="Accept" onClick={() => markRead(messages)} />
             </div>
           </Notice>
