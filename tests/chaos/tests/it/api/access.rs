@@ -64,6 +64,8 @@ const PATHLESS: &[&str] = &[
     "FilesService/FinishUpload",
     "FilesService/AbortUpload",
     "PermissionsService/ListShared",
+    "PermissionsService/GetFingerprint",
+    "PermissionsService/AcceptKey",
     // Who may do what with a group is tested below.
     "PermissionsService/CreateGroup",
     "PermissionsService/AddMember",

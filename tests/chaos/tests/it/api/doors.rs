@@ -34,7 +34,17 @@ enum Door {
 
 const DOORS: &[(Door, &str, &[&str])] = &[
     (Door::Open, "grpc.health.v1.Health", &["Check"]),
-    (Door::Open, "coffer.v1.ClusterService", &["GetDescriptor", "GetStatus"]),
+    (Door::Open, "coffer.v1.ClusterService", &["GetDescriptor", "GetStatus", "GetHealth"]),
+    (Door::Open, "coffer.v1.AccountService", &["GetLoginOptions"]),
+    (Door::Signed, "coffer.v1.AccountService", &["Recover"]),
+    (Door::Token, "coffer.v1.AccountService", &["GetAccount", "ListSessions", "EndSession"]),
+    // Only `coffer console` implements it.
+    (Door::Closed, "coffer.v1.AccountService", &["OpenConsole"]),
+    (
+        Door::Token,
+        "coffer.v1.TransferService",
+        &["CreateDownload", "ListTransfers", "CancelTransfer"],
+    ),
     (
         Door::Signed,
         "coffer.v1.LoginService",
@@ -66,7 +76,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
     (
         Door::Token,
         "coffer.v1.PeersService",
-        &["Publish", "Unpublish", "Search", "SendMessage", "ListMessages"],
+        &["Publish", "Unpublish", "Search", "SendMessage", "ListMessages", "MarkRead"],
     ),
     (Door::Ticket, "coffer.v1.ChunkService", &["PutChunks", "GetChunks", "RenewReceipts"]),
     (
@@ -117,6 +127,8 @@ const DOORS: &[(Door, &str, &[&str])] = &[
             "ListMembers",
             "ListGroups",
             "RotateKeys",
+            "GetFingerprint",
+            "AcceptKey",
         ],
     ),
     (Door::Closed, "coffer.internal.v1.AuthorityService", &["Enrol"]),
