@@ -1,6 +1,7 @@
 // The large cases. Each prints its figures, and fails if it misses a limit.
 import { execFileSync, spawn } from "node:child_process";
-import { existsSync, mkdirSync, readFileSync, rmSync } from "node:fs";
+import { once } from "node:events";
+import { existsSync, mkdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import type { Readable, Writable } from "node:stream";
 import { TransferService } from "../src/gen/coffer/v1/transfers_pb";
@@ -35,8 +36,11 @@ function launch(profile: string) {
     `--user-data-dir=${profile}`,
   ];
   const child = spawn(chromium() ?? "chromium", [...flags, ...(process.getuid?.() === 0 ? ["--no-sandbox"] : [])], {
-    stdio: ["ignore", "ignore", "ignore", "pipe", "pipe"],
+    stdio: ["ignore", "ignore", "pipe", "pipe", "pipe"],
   });
+  // All of its processes share this pipe, so it closes when the last one has stopped writing to the profile.
+  child.stderr?.resume();
+  const closed = once(child, "close");
   const waiting: ((result: never) => void)[] = [];
   let text = "";
   (child.stdio[4] as Readable).on("data", (more) => {
@@ -44,19 +48,20 @@ function launch(profile: string) {
     text = messages.pop() ?? "";
     for (const { id, result } of messages.map((it) => JSON.parse(it))) waiting[id]?.(result as never);
   });
-  return <T>(method: string, params = {}, sessionId?: string) =>
+  const call = <T>(method: string, params = {}, sessionId?: string) =>
     new Promise<T>((resolve) =>
       (child.stdio[3] as Writable).write(
         `${JSON.stringify({ id: waiting.push(resolve) - 1, method, params, sessionId })}\0`,
       ),
     );
+  return { call, closed };
 }
 
 test("a 5 GB file goes up and down", async ({ app, cluster }) => {
   shell(app, `head -c ${BYTES} /dev/urandom > large; mkdir downloads`);
   const [hash] = shell(app, "sha256sum large").split(" ");
   const stored = () => Number(shell(app, `du -sbc ${cluster.dir} | tail -1 | cut -f1`));
-  const call = launch(join(app.cli.dir, "profile"));
+  const { call, closed } = launch(join(app.cli.dir, "profile"));
   try {
     app.console?.child.stdin?.write("\n");
     const { targetId } = await call<{ targetId: string }>("Target.createTarget", {
@@ -65,7 +70,8 @@ test("a 5 GB file goes up and down", async ({ app, cluster }) => {
     const { sessionId } = await call<{ sessionId: string }>("Target.attachToTarget", { targetId, flatten: true });
     await call("Browser.setDownloadBehavior", { behavior: "allow", downloadPath: join(app.cli.dir, "downloads") });
     const run = async (expression: string) =>
-      (await call<{ result: { value: string } }>("Runtime.evaluate", { expression }, sessionId)).result.value;
+      (await call<{ result?: { value: string } } | undefined>("Runtime.evaluate", { expression }, sessionId))?.result
+        ?.value;
     const shown = (text: string) =>
       expect.poll(() => run("document.body.innerText"), { timeout: 1_800_000, intervals: [250] }).toContain(text);
     await shown("Drop files");
@@ -116,9 +122,7 @@ test("a 5 GB file goes up and down", async ({ app, cluster }) => {
     expect(tab).toBeLessThan(300e6);
     expect(growth).toBeLessThan(3.1);
   } finally {
-    await call("Browser.close");
-    // Its processes may still be writing.
-    rmSync(join(app.cli.dir, "profile"), { recursive: true, maxRetries: 20 });
+    await Promise.all([closed, call("Browser.close")]);
   }
 });
 

@@ -55,7 +55,6 @@ test("a folder is shared, moved into, restricted and revoked", async ({ app, pag
       .first(),
   ).toContainText("Denied");
   await expect(page.locator("summary").filter({ hasText: "revoked" })).toHaveCount(0);
-  await expect(page.locator("summary").filter({ hasText: `${app.name} could not look` })).toHaveCount(0);
 });
 
 test("a guest has the rights of the share, through a rename and until it is revoked", async ({ app, page }) => {

@@ -1,7 +1,7 @@
 // The list of a folder: rows of fixed height, of which only the visible ones exist.
 import { ArrowDown, ArrowUp, EllipsisVertical, Users } from "lucide-preact";
 import type { VNode } from "preact";
-import { useLayoutEffect, useRef, useState } from "preact/hooks";
+import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { FileKind, type File as Item } from "../gen/coffer/v1/files_pb";
 import { size, visible, when } from "../lib/format";
 import { nameOf, parentOf } from "../lib/paths";
@@ -46,7 +46,10 @@ export function Grid({ items, context, order, showsFolders, isComplete, selectio
   const [top, setTop] = useState(0);
   // The cursor follows its item when the order changes, and keeps its place when the item is gone.
   const [mark, setMark] = useState({ path: "", index: 0 });
-  const found = items[mark.index]?.path === mark.path ? mark.index : items.findIndex((it) => it.path === mark.path);
+  const found = useMemo(
+    () => (items[mark.index]?.path === mark.path ? mark.index : items.findIndex((it) => it.path === mark.path)),
+    [items, mark],
+  );
   const cursor = found >= 0 ? found : Math.min(mark.index, items.length - 1);
   const anchor = useRef(0);
   useLayoutEffect(() => {
@@ -164,6 +167,12 @@ export function Grid({ items, context, order, showsFolders, isComplete, selectio
 
   const first = Math.max(0, Math.floor(top / ROW_PX) - OVERSCAN);
   const shown = items.slice(first, first + Math.ceil(innerHeight / ROW_PX) + 2 * OVERSCAN);
+  // Preact skips a node that it has drawn before, so scrolling draws only the rows that come into view.
+  const drawn = useMemo(
+    () => ({ rows: new Map<Item, VNode>() }),
+    [items, selection, select, cursor, context, showsFolders],
+  );
+  drawn.rows = new Map(shown.map((item, at) => [item, drawn.rows.get(item) ?? row(item, first + at)]));
   return (
     <table
       ref={grid}
@@ -197,7 +206,7 @@ export function Grid({ items, context, order, showsFolders, isComplete, selectio
           </th>
         </tr>
       </thead>
-      <tbody style={{ height: `${items.length * ROW_PX}px` }}>{shown.map((item, at) => row(item, first + at))}</tbody>
+      <tbody style={{ height: `${items.length * ROW_PX}px` }}>{[...drawn.rows.values()]}</tbody>
     </table>
   );
 }
