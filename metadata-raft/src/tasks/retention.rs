@@ -102,7 +102,7 @@ impl Retention {
         Some(())
     }
 
-    /// Takes steps of the purges and collections that are due or under way.
+    /// Takes steps of the purges and collections that are due or in progress.
     async fn continue_removals(&self) -> Option<()> {
         let began = Instant::now();
         while began.elapsed() < TURN {

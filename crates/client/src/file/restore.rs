@@ -141,7 +141,7 @@ impl Session {
         })
     }
 
-    /// The version that a file had when it left a path; none for a directory. No other stands in for one that was purged.
+    /// The version that a file had when it left a path; none for a directory. A purged one is never substituted.
     async fn version_when_gone(
         &self,
         path: &RemotePath,

@@ -54,7 +54,7 @@ pub struct PendingPurge {
     target: PurgeTarget,
 }
 
-/// The error for somebody who does not own the home of a path.
+/// The error for a user who does not own the home of a path.
 pub(super) fn not_owner(path: &RemotePath) -> ClientError {
     let what = format!(
         "only the owner of a home, or an admin of its group, can manage the history of {path}"

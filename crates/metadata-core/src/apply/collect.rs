@@ -84,7 +84,7 @@ pub(crate) fn schedule<T: Tables>(
     Ok(())
 }
 
-/// Keeps a collection that is under way from removing what a new manifest uses.
+/// Keeps a collection in progress from removing the chunks that a new manifest uses.
 pub(crate) fn protect<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,

@@ -175,7 +175,7 @@ impl Scan {
     }
 }
 
-/// The next steps of up to `limit` purges that are due or under way, and of as many collections.
+/// The next steps of up to `limit` purges that are due or in progress, and of as many collections.
 pub fn unfinished(tables: &impl Tables, limit: usize) -> Result<Vec<SystemOp>, TableError> {
     let mut ops: Vec<SystemOp> =
         purgeable(tables, limit)?.into_iter().map(|inode| SystemOp::Purge { inode }).collect();
