@@ -3,6 +3,7 @@
     python check_formats.py
 """
 
+import base64
 import hashlib
 import json
 import pathlib
@@ -281,6 +282,86 @@ partition = int.from_bytes(bytes.fromhex(placement["chunk"])[:2], "big") >> (16 
 check("partition", partition, placement["partition"])
 row = table[partition * replicas : (partition + 1) * replicas]
 check("holders", [nodes[index].hex() for index in row], placement["holders"])
+
+# Signed answers: a request, a refusal, and a statement about the request and a response.
+REQUEST = d.record(
+    "Request", nonce=d.R.id, session=d.opt(d.R.hash), since=d.R.u64, method=d.upto(5), message=d.R.hash
+)
+REFUSAL = d.record(
+    "Refusal",
+    code=lambda reader: int.from_bytes(reader.take(4), "little", signed=True),
+    reason=d.R.text,
+    facts=d.many(lambda reader: (reader.text(), reader.text())),
+)
+LOGGED = d.record("Logged", size=d.R.u64, digest=d.R.hash)
+STATEMENT = d.record(
+    "Statement",
+    member=d.R.u64,
+    descriptor=d.R.u64,
+    format=d.R.u32,
+    unchecked_from=d.opt(d.R.u64),
+    head=d.record("LogHead", timeline=d.R.u64, size=d.R.u64, root=d.R.hash),
+    request=d.R.hash,
+    answer=d.R.hash,
+    logged=d.opt(LOGGED),
+)
+
+vector = VECTORS["answers.md", "request"]
+request, message = d.decode(raw(vector), REQUEST), raw(vector, "message")
+found = (request.session.hex(), request.since, request.method, request.message)
+check("request", found, (certificate["certificate_hash"], 3, 3, d.H("coffer/v1/request-message", message)))
+request_hash = d.H("coffer/v1/request", request.raw)
+check("request hash", request_hash.hex(), vector["hash"])
+vector = VECTORS["answers.md", "refusal"]
+refusal = d.decode(raw(vector), REFUSAL)
+check("refusal", (refusal.code, refusal.reason, refusal.facts), (9, "NO_HISTORY", [("since", "4")]))
+check("refusal hash", d.H("coffer/v1/refusal", refusal.raw).hex(), vector["hash"])
+vector = VECTORS["answers.md", "statement"]
+statement = d.decode(raw(vector), STATEMENT)
+head = statement.head
+found = (statement.descriptor, statement.format, statement.unchecked_from, head.timeline, head.size, head.root)
+check("statement", found, (1, 1, statement.member + 1, 0, 5, d.tree_leaf(b"log")))
+found = (statement.request, statement.answer)
+check("its hashes", found, (request_hash, d.H("coffer/v1/answer", raw(vector, "response"))))
+digest = d.H("coffer/v1/logged", b"\xa1" * 16 + b"\x08" * 16 + raw(VECTORS["bundles.md", "outcomes"]))
+check("its log entry", (statement.logged.size, statement.logged.digest), (5, digest))
+vector = VECTORS["answers.md", "signature of the statement"]
+key, signature = raw(vector, "public_key"), raw(vector, "signature")
+d.verify(key, "coffer/v1/sign/answer", CLUSTER, statement.raw, signature)
+
+
+# A check with every subject, and every verdict.
+def one_of(*variants):
+    """A choice, as a tuple of the variant's number and its fields."""
+
+    def read(reader):
+        number = reader.choice(len(variants))
+        return (number, *(field(reader) for field in variants[number]))
+
+    return read
+
+
+SIGNATURE = lambda reader: reader.take(64)
+CLAIM = d.record("Claim", statement=STATEMENT, signature=SIGNATURE, subject=one_of([], [], [REQUEST, d.R.bytes]))
+VERDICT = one_of([], [], [d.R.hash, SIGNATURE], [d.opt(LOGGED)], [d.R.hash, d.R.u64, d.opt(d.R.hash)])
+claims = d.decode(raw(VECTORS["answers.md", "check"]), d.many(CLAIM))
+expected = [(statement, signature, subject) for subject in [(0,), (1,), (2, request, message)]]
+check("check", [(it.statement, it.signature, it.subject) for it in claims], expected)
+verdicts = d.decode(raw(VECTORS["answers.md", "verdicts"]), d.many(VERDICT))
+cosignature = verdicts[2][-1]
+expected = [(0,), (1,), (2, head.root, cosignature), (3, statement.logged), (4, head.root, 250, statement.answer)]
+check("verdicts", verdicts, expected)
+
+# The checkpoint of that head, with the signature from the verdict.
+b64 = lambda data: base64.b64encode(data).decode()
+origin = f"coffer/{CLUSTER.hex()}/{head.timeline}"
+text = f"{origin}\n{head.size}\n{b64(head.root)}\n"
+d.verify_message(key, text.encode(), cosignature, "checkpoint")
+typed_key = b"\x01" + key
+key_id = hashlib.sha256(origin.encode() + b"\n" + typed_key).digest()[:4]
+vector = VECTORS["answers.md", "checkpoint"]
+check("note", f"{text}\n\u2014 {origin} {b64(key_id + cosignature)}\n", vector["note"])
+check("verifier key", f"{origin}+{key_id.hex()}+{b64(typed_key)}", vector["verifier_key"])
 
 # Which signatures count, the strange ones included.
 decisions = (TESTDATA / "cctv_ed25519_decisions.txt").read_text().splitlines()
