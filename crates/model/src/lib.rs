@@ -5,13 +5,17 @@
 //! same answer on every machine. The byte formats are specified in `docs/formats/`.
 
 pub mod access;
+pub mod answer;
 pub mod audit;
 pub mod authorize;
 pub mod bundle;
+pub mod check;
+pub mod checkpoint;
 pub mod chunk;
 pub mod descriptor;
 pub mod encoding;
 pub mod enrolment;
+pub mod evidence;
 pub mod hash;
 pub mod id;
 pub mod layout;

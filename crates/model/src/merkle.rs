@@ -175,6 +175,65 @@ pub fn verify_consistency(
     }
 }
 
+/// A tree that is too large for memory, read by its complete subtrees.
+pub trait Subtrees {
+    /// Why a hash cannot be read.
+    type Error;
+
+    /// The root over the `2^height` leaves that start at leaf `index << height`.
+    fn subtree(&self, height: u32, index: u64) -> Result<TreeHash, Self::Error>;
+
+    /// The same, computed from its two halves.
+    fn join_halves(&self, height: u32, index: u64) -> Result<TreeHash, Self::Error> {
+        let left = self.subtree(height - 1, 2 * index)?;
+        Ok(node_hash(&left, &self.subtree(height - 1, 2 * index + 1)?))
+    }
+
+    /// The root over the first `size` leaves.
+    fn root_at(&self, size: u64) -> Result<TreeHash, Self::Error> {
+        if size == 0 { Ok(root(&[])) } else { range_root(self, 0, size) }
+    }
+
+    /// The proof for [`verify_consistency`] (RFC 9162, section 2.1.4.1). It is empty unless `0 < old < new`.
+    fn consistency(&self, old: u64, new: u64) -> Result<Vec<TreeHash>, Self::Error> {
+        let (mut from, mut to, mut proof) = (0, new, Vec::new());
+        if old == 0 || old >= new {
+            return Ok(proof);
+        }
+        while to != old {
+            let middle = from + (1 << (to - from - 1).ilog2());
+            if old <= middle {
+                proof.push(range_root(self, middle, to)?);
+                to = middle;
+            } else {
+                proof.push(range_root(self, from, middle)?);
+                from = middle;
+            }
+        }
+        if from > 0 {
+            proof.push(range_root(self, from, to)?);
+        }
+        proof.reverse();
+        Ok(proof)
+    }
+}
+
+/// The root of the node that covers the leaves `from..to`.
+fn range_root<T: Subtrees + ?Sized>(tree: &T, from: u64, to: u64) -> Result<TreeHash, T::Error> {
+    let height = (to - from).ilog2();
+    let (left, middle) = (tree.subtree(height, from >> height)?, from + (1 << height));
+    Ok(if middle == to { left } else { node_hash(&left, &range_root(tree, middle, to)?) })
+}
+
+impl Subtrees for [TreeHash] {
+    type Error = BadProof;
+
+    fn subtree(&self, height: u32, index: u64) -> Result<TreeHash, BadProof> {
+        let index = usize::try_from(index).map_err(|_| BadProof)?;
+        self.chunks_exact(1 << height).nth(index).map(root).ok_or(BadProof)
+    }
+}
+
 /// The right edge of a growing tree: all that is needed to append to it and to know its root.
 /// `peaks` are the roots of its full subtrees, largest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
@@ -191,12 +250,18 @@ impl Frontier {
 
     /// Appends one leaf.
     pub fn append(&mut self, leaf: TreeHash) {
-        let mut hash = leaf;
+        self.append_with(leaf, |_, _, _| {});
+    }
+
+    /// Appends one leaf, and passes the height, index and root of each subtree that it completes.
+    pub fn append_with(&mut self, leaf: TreeHash, mut completed: impl FnMut(u32, u64, &TreeHash)) {
+        let (mut hash, mut height) = (leaf, 0);
         let mut carry = self.size;
         while carry & 1 == 1 {
             let left = self.peaks.pop().expect("a set bit of the size stands for a peak");
             hash = node_hash(&left, &hash);
-            carry >>= 1;
+            (carry, height) = (carry >> 1, height + 1);
+            completed(height, carry, &hash);
         }
         self.peaks.push(hash);
         self.size += 1;

@@ -52,6 +52,10 @@ pub enum Domain {
     UserQuery,
     /// An administrator's request about findings or decoys.
     AlertRequest,
+    /// A member's statement about an answer.
+    Answer,
+    /// A member's signature on a checkpoint. The signed bytes are the text of a signed note.
+    Checkpoint,
 }
 
 impl Domain {
@@ -77,6 +81,8 @@ impl Domain {
             Self::EventQuery => "coffer/v1/sign/event-query",
             Self::UserQuery => "coffer/v1/sign/user-query",
             Self::AlertRequest => "coffer/v1/sign/alert-request",
+            Self::Answer => "coffer/v1/sign/answer",
+            Self::Checkpoint => "coffer/",
         }
     }
 }
@@ -84,6 +90,10 @@ impl Domain {
 /// The exact bytes a signature covers.
 pub fn signed_bytes(domain: Domain, cluster: &ClusterId, bytes: &[u8]) -> Vec<u8> {
     let text = domain.text().as_bytes();
+    if domain == Domain::Checkpoint {
+        // No other domain continues with a hexadecimal digit.
+        return [text, format!("{cluster}/").as_bytes(), bytes].concat();
+    }
     let mut message = Vec::with_capacity(text.len() + 33 + bytes.len());
     message.extend_from_slice(text);
     message.push(0);

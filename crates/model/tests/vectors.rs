@@ -11,11 +11,14 @@ use std::path::{Path, PathBuf};
 use borsh::BorshDeserialize;
 use coffer_model::SUITE;
 use coffer_model::access::{AccessLeaf, FormerKey, MemberKey, ParentKey};
+use coffer_model::answer::{self, LogHead, Logged, Method, Refusal, Request, Statement};
 use coffer_model::audit::{AlertAction, AlertRequest, EventQuery, SealChain};
 use coffer_model::bundle::{
     Author, Bundle, BundleRejection, Header, OpProof, OpSlots, Outcomes, Payloads, SignedBundle,
     Submission, submission_hash,
 };
+use coffer_model::check::{Check, Claim, Subject, Verdict};
+use coffer_model::checkpoint::Checkpoint;
 use coffer_model::chunk::{ChunkClass, Redundancy, SealedChunk, ShardKey};
 use coffer_model::descriptor::{
     Descriptor, Link, Member, Replaced, ReplacementPolicy, SignedDescriptor, StorageNode,
@@ -807,6 +810,7 @@ fn build() -> Vec<Value> {
     descriptor_and_layout(&mut vectors);
     changes_of_the_cluster(&mut vectors);
     replacements(&mut vectors);
+    answers(&mut vectors);
     vectors.list
 }
 
@@ -1750,4 +1754,49 @@ fn proposals(vectors: &mut Vectors) {
         assert_eq!(proposal.review(present).unwrap().proposed, proposed);
         vectors.add(&format!("proposal of a {name}"), json!({"file": hex::encode(&bytes)}));
     }
+}
+
+fn answers(vectors: &mut Vectors) {
+    vectors.page("answers.md");
+    let (message, session) = (payload("request"), Some(certificate().hash()));
+    let hash = answer::message_hash(&message);
+    let request =
+        Request { nonce: [7; 16], session, since: 3, method: Method::Submit, message: hash };
+    let more = json!({"message": shown(&message), "hash": shown(request.hash().as_bytes())});
+    vectors.encoding("request", &request, more);
+    let facts = vec![("since".to_owned(), "4".to_owned())];
+    let refusal = Refusal { code: 9, reason: "NO_HISTORY".to_owned(), facts };
+    let hash = answer::answer_hash(true, &encode(&refusal));
+    vectors.encoding("refusal", &refusal, json!({"hash": shown(hash.as_bytes())}));
+    let head = LogHead::new(5, leaf_hash(b"log"));
+    let logged = Some(Logged::new(5, principal(), RequestId::from_bytes([8; 16]), &outcomes()));
+    let statement = Statement {
+        member: member_id(0),
+        descriptor: 1,
+        format: 1,
+        unchecked_from: Some(member_id(1)),
+        head,
+        request: request.hash(),
+        answer: answer::answer_hash(false, &payload("response")),
+        logged,
+    };
+    let bytes =
+        vectors.encoding("statement", &statement, json!({"response": shown(&payload("response"))}));
+    vectors.signature("signature of the statement", &member(0), Domain::Answer, &bytes);
+    let signed = statement.sign(&cluster(), &member(0));
+    let subjects = [Subject::Head, Subject::Write, Subject::Read { request, message }];
+    let claims = subjects.map(|subject| Claim { signed: signed.clone(), subject }).to_vec();
+    vectors.encoding("check", &Check { claims }, json!({}));
+    let (checkpoint, key) = (Checkpoint { cluster: cluster(), head }, member(0).public_key());
+    let cosignature = checkpoint.sign(&member(0));
+    let verdicts = vec![
+        Verdict::Unknown,
+        Verdict::Absent,
+        Verdict::Head { root: head.root, cosignature },
+        Verdict::Write(logged),
+        Verdict::Read { root: head.root, superseded_ms: 250, answer: Some(signed.answer) },
+    ];
+    vectors.encoding("verdicts", &verdicts, json!({}));
+    let note = checkpoint.note(&[(key, cosignature)]);
+    vectors.add("checkpoint", json!({"note": note, "verifier_key": checkpoint.verifier_key(&key)}));
 }

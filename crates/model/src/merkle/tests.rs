@@ -130,6 +130,8 @@ proptest! {
         let leaves = leaves(new);
         let (old_root, new_root) = (root(&leaves[..old]), root(&leaves));
         let path = consistency_proof(old, &leaves, true);
+        prop_assert_eq!(leaves.consistency(old as u64, new as u64), Ok(path.clone()));
+        prop_assert_eq!(leaves.root_at(old as u64), Ok(old_root));
         let check = |old: usize, old_root: &TreeHash, new_root: &TreeHash, path: &[TreeHash]| {
             verify_consistency(old as u64, new as u64, old_root, new_root, path)
         };

@@ -1,0 +1,179 @@
+//! Signed answers: a member's statement binds its answer to the request and to the head of its log. See
+//! `docs/formats/answers.md`.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+
+use crate::bundle::Outcomes;
+use crate::encoding::encode;
+use crate::hash::Hash;
+use crate::id::{ClusterId, MemberId, PrincipalId, RequestId};
+use crate::merkle::{TreeHash, verify_consistency};
+use crate::session::CertificateHash;
+use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
+
+/// Members of one answer format give the same bytes for the same request and state. Raise it whenever those bytes change.
+pub const ANSWER_FORMAT: u32 = 1;
+
+/// A state of the log.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct LogHead {
+    /// Reserved for recoveries; always 0.
+    pub timeline: u64,
+    /// The number of entries, which is the revision.
+    pub size: u64,
+    /// The root of their Merkle tree.
+    pub root: TreeHash,
+}
+
+impl LogHead {
+    /// The head of a log that was never recovered.
+    pub const fn new(size: u64, root: TreeHash) -> Self {
+        Self { timeline: 0, size, root }
+    }
+
+    /// Whether `proof` shows that this log begins with the entries of `earlier`.
+    pub fn extends(&self, earlier: &Self, proof: &[TreeHash]) -> bool {
+        self.timeline == earlier.timeline
+            && verify_consistency(earlier.size, self.size, &earlier.root, &self.root, proof).is_ok()
+    }
+}
+
+/// What a request asks for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub enum Method {
+    /// `DirectoryService.Read`
+    Read,
+    /// `DirectoryService.List`
+    List,
+    /// `DirectoryService.ListVersions`
+    ListVersions,
+    /// `DirectoryService.Submit`
+    Submit,
+    /// A [`crate::check::Check`].
+    Check,
+}
+
+impl Method {
+    /// The name under which servers count and log the call.
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Read => "Read",
+            Self::List => "List",
+            Self::ListVersions => "ListVersions",
+            Self::Submit => "Submit",
+            Self::Check => "Ask",
+        }
+    }
+}
+
+/// What an answer is bound to.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Request {
+    /// Random, so that no earlier answer fits.
+    pub nonce: [u8; 16],
+    /// The session that must authenticate the call.
+    pub session: Option<CertificateHash>,
+    /// The log size from which the caller wants a consistency proof; 0 for none.
+    pub since: u64,
+    /// What is asked for.
+    pub method: Method,
+    /// [`message_hash`] of the method's request message.
+    pub message: Hash,
+}
+
+impl Request {
+    /// The hash that a statement contains.
+    pub fn hash(&self) -> Hash {
+        Hash::of("coffer/v1/request", &encode(self))
+    }
+}
+
+/// The hash of a request message.
+pub fn message_hash(message: &[u8]) -> Hash {
+    Hash::of("coffer/v1/request-message", message)
+}
+
+/// The hash of a response message, or of an encoded [`Refusal`].
+pub fn answer_hash(is_refusal: bool, answer: &[u8]) -> Hash {
+    Hash::of(if is_refusal { "coffer/v1/refusal" } else { "coffer/v1/answer" }, answer)
+}
+
+/// A final rejection of a request. Its text is for people, and travels unsigned.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Refusal {
+    /// The gRPC status code.
+    pub code: i32,
+    /// The reason code; empty if there is none.
+    pub reason: String,
+    /// The reason's metadata, sorted by name.
+    pub facts: Vec<(String, String)>,
+}
+
+/// The log entry of a submission.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Logged {
+    /// The log size after that entry.
+    pub size: u64,
+    /// The hash of its author, request ID and outcomes.
+    pub digest: Hash,
+}
+
+impl Logged {
+    /// Describes the entry that ends a log of `size` entries.
+    pub fn new(size: u64, author: PrincipalId, request: RequestId, outcomes: &Outcomes) -> Self {
+        Self { size, digest: Hash::of("coffer/v1/logged", &encode(&(author, request, outcomes))) }
+    }
+}
+
+/// What a member asserts about one answer.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Statement {
+    /// The member that answered.
+    pub member: MemberId,
+    /// The number of the latest descriptor that it knows.
+    pub descriptor: u64,
+    /// Its [`ANSWER_FORMAT`].
+    pub format: u32,
+    /// The member whose snapshot it has installed and not yet compared with a third member.
+    pub unchecked_from: Option<MemberId>,
+    /// The state that it answered from.
+    pub head: LogHead,
+    /// [`Request::hash`]
+    pub request: Hash,
+    /// [`answer_hash`]
+    pub answer: Hash,
+    /// Where a submission is in the log.
+    pub logged: Option<Logged>,
+}
+
+impl Statement {
+    /// Signs it with the member's key.
+    pub fn sign(self, cluster: &ClusterId, key: &impl Signer) -> SignedStatement {
+        let signature = key.sign(Domain::Answer, cluster, &encode(&self));
+        SignedStatement { statement: self, signature }
+    }
+}
+
+/// A statement with its member's signature.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct SignedStatement {
+    /// The statement.
+    pub statement: Statement,
+    /// The signature over its encoding.
+    pub signature: Signature,
+}
+
+impl SignedStatement {
+    /// Checks the signature with the member's key.
+    pub fn verify(&self, cluster: &ClusterId, key: &PublicKey) -> Result<(), BadSignature> {
+        key.verify(Domain::Answer, cluster, &encode(&self.statement), &self.signature)
+    }
+}
+
+impl std::ops::Deref for SignedStatement {
+    type Target = Statement;
+
+    fn deref(&self) -> &Statement {
+        &self.statement
+    }
+}
