@@ -17,7 +17,7 @@ use coffer_service::tls::LiveTls;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
-use crate::members::{Members, peer};
+use crate::members::{Members, descriptor_from, peer};
 use crate::readiness::Readiness;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
@@ -85,9 +85,9 @@ impl Cluster {
         let answer = self
             .members
             .ask(async |channel| {
-                let mut client = ClusterServiceClient::new(channel);
                 let request = pb::GetDescriptorRequest { known_number };
-                let descriptor = client.get_descriptor(request).await?;
+                let descriptor = descriptor_from(channel.clone(), request).await?;
+                let mut client = ClusterServiceClient::new(channel);
                 let status = client.get_status(pb::GetStatusRequest {}).await?;
                 Ok((descriptor.into_inner(), status.into_inner()))
             })

@@ -3,11 +3,11 @@
 
 use std::sync::Arc;
 
-use coffer_client::transport::{Answer, Credentials, Repeats};
+use coffer_client::transport::{Answer, Credentials, Repeats, is_single_attempt, with_proof};
 use coffer_client::{Engine, PeerEvents, PeersTransport, Pinned, StateDir, Transport};
+use coffer_model::answer::Method;
 use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::id::{ChunkId, ClusterId};
-use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_server::AdminService;
 use coffer_proto::v1::audit_service_server::AuditService;
@@ -15,7 +15,6 @@ use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::v1::login_service_server::LoginService;
 use coffer_service::grpc::status::{reason_of, status};
-use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
 
 use crate::chunks::Chunks;
@@ -60,7 +59,7 @@ impl InProcess {
     {
         self.repeats
             .call(|| {
-                let answer = send(with_proof(session, &message));
+                let answer = send(with_proof(session, message.clone()));
                 async move { answer.await.map(Response::into_inner) }
             })
             .await
@@ -77,7 +76,7 @@ impl InProcess {
     {
         self.repeats
             .call_with_chunks(|| {
-                let answer = send(with_proof(Some(session), &message));
+                let answer = send(with_proof(Some(session), message.clone()));
                 async move { answer.await.map(Response::into_inner) }
             })
             .await
@@ -98,15 +97,6 @@ impl InProcess {
         })
         .await
     }
-}
-
-fn with_proof<M: Clone>(session: Option<&Credentials>, message: &M) -> Request<M> {
-    let mut request = Request::new(message.clone());
-    if let Some(session) = session {
-        let proof = MetadataValue::from_bytes(&session.proof());
-        request.metadata_mut().insert_bin(PROOF_HEADER, proof);
-    }
-    request
 }
 
 /// A refusal for too many attempts is final here; the caller gets a hint of the gateway's own.
@@ -174,6 +164,19 @@ impl PeersTransport for InProcess {
 }
 
 impl Transport for InProcess {
+    fn ask<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        method: Method,
+        request: pb::AskRequest,
+    ) -> Answer<'a, pb::AskResponse> {
+        if is_single_attempt(method, &request) {
+            let answer = self.members.relay(with_proof(session, request));
+            return Box::pin(async move { answer.await.map(Response::into_inner) });
+        }
+        Box::pin(self.call(session, request, |request| self.members.relay(request)))
+    }
+
     fn submit<'a>(
         &'a self,
         session: Option<&'a Credentials>,

@@ -8,7 +8,9 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::Member;
+use coffer_model::id::MemberId;
 use coffer_model::session::{PROOF_EXPIRED, PROOF_HEADER};
+use coffer_proto::ask::RELAYS_HEADER;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::directory_service_server::DirectoryService;
@@ -23,8 +25,10 @@ use coffer_service::grpc::status::{PEER_UNREACHABLE, reason_of, relayed, status}
 use coffer_service::observe::audit::{note, note_of, note_outcomes};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Response, Status};
+
+mod signed;
 
 use crate::authenticator::Authenticator;
 use crate::serve::Error;
@@ -88,6 +92,7 @@ impl First {
 
 /// One member.
 struct MemberConnection {
+    id: MemberId,
     address: String,
     channel: Channel,
     /// For calls that do not end, which would leave the others no room.
@@ -136,7 +141,7 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        self.ask_by(|connection| &connection.channel, call).await
+        self.ask_by(None, |connection| &connection.channel, call).await
     }
 
     /// As [`Self::ask`], for a call whose answer goes on.
@@ -144,20 +149,23 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        self.ask_by(|connection| &connection.streams, call).await
+        self.ask_by(None, |connection| &connection.streams, call).await
     }
 
+    /// Starts with the member `preferred`, if there is one.
     async fn ask_by<T, F>(
         &self,
+        preferred: Option<MemberId>,
         channel: impl Fn(&MemberConnection) -> &Channel,
         call: impl Fn(Channel) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let first = self.first.at();
         let mut last = status(Code::Unavailable, NO_MEMBER, "the cluster has no members", &[]);
         let connections = self.connections();
+        let preferred = connections.iter().position(|connection| Some(connection.id) == preferred);
+        let first = preferred.unwrap_or_else(|| self.first.at());
         for turn in 0..connections.len() {
             let at = (first + turn) % connections.len();
             let answer = contained(call(channel(&connections[at]).clone())).await;
@@ -175,7 +183,7 @@ impl Members {
                     last = status(Code::Unavailable, "CLOCKS_DIFFER", text, &[]);
                 }
                 answer => {
-                    if turn > 0 {
+                    if turn > 0 && preferred.is_none() {
                         self.first.answered(at);
                     }
                     if answer.is_err() {
@@ -222,6 +230,7 @@ fn connect(
         let (at, host) = (moved.present(&member.address), host_of(&member.address));
         let connect = || connect_lazy(at, host, tls, &options);
         Ok(MemberConnection {
+            id: member.id,
             address: member.address.clone(),
             channel: connect()?,
             streams: connect()?,
@@ -265,6 +274,16 @@ pub(crate) fn peer(role: &str, id: [u8; 16]) -> ProcessId {
 /// An id for the audit log; what is too long to be one is cut.
 fn id_text(bytes: &[u8]) -> String {
     bytes.iter().take(32).map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// Asks a member for the descriptor, and tells it that this gateway relays `Ask`.
+pub(crate) async fn descriptor_from(
+    channel: Channel,
+    message: pb::GetDescriptorRequest,
+) -> Result<Response<pb::GetDescriptorResponse>, Status> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
+    ClusterServiceClient::new(channel).get_descriptor(request).await
 }
 
 fn directory(channel: Channel) -> DirectoryServiceClient<Channel> {
@@ -315,6 +334,13 @@ impl DirectoryService for Members {
         let object = id_text(&request.get_ref().inode);
         let passed = self.pass_on(request, object)?;
         self.ask(async |channel| directory(channel).list_versions(passed.request()).await).await
+    }
+
+    async fn ask(
+        &self,
+        request: Request<pb::AskRequest>,
+    ) -> Result<Response<pb::AskResponse>, Status> {
+        self.relay(request).await
     }
 
     async fn issue_write_ticket(
@@ -394,8 +420,7 @@ impl Members {
         request: Request<pb::GetDescriptorRequest>,
     ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
         let message = request.into_inner();
-        self.ask(async |channel| ClusterServiceClient::new(channel).get_descriptor(message).await)
-            .await
+        self.ask(async |channel| descriptor_from(channel, message).await).await
     }
 
     pub(crate) async fn get_status(

@@ -2,6 +2,7 @@
 
 pub(crate) mod clock;
 pub(crate) mod disk_space;
+pub(crate) mod gateways;
 pub(crate) mod group;
 pub(crate) mod liveness;
 pub(crate) mod member_channels;

@@ -187,7 +187,7 @@ impl Config {
     }
 }
 
-fn store_dir(data_dir: &Path) -> PathBuf {
+pub(crate) fn store_dir(data_dir: &Path) -> PathBuf {
     data_dir.join("raft")
 }
 

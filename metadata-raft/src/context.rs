@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use coffer_metadata_core::Tables;
 use coffer_metadata_core::query;
+use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SIGNED};
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::{ClusterId, MemberId, PrincipalId};
 use coffer_model::session::{CLOCK_SKEW_MS_MAX, PROOF_HEADER, SessionProof};
@@ -24,6 +25,7 @@ use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::disk_space::Room;
+use crate::cluster::gateways::OldGateways;
 use crate::cluster::group::{Group, Process};
 use crate::cluster::liveness::{Heard, Seat};
 use crate::cluster::member_channels::MemberChannels;
@@ -33,6 +35,8 @@ use crate::raft::leadership::Leadership;
 use crate::raft::proposer::ProposeError;
 use crate::raft::read_index::ReadError;
 use crate::raft::voting::Voting;
+use crate::storage::integrity::Integrity;
+use crate::storage::store::View;
 use crate::threads::blocking;
 
 /// Marks a call that one member passed on to another, which then answers or refuses.
@@ -60,6 +64,8 @@ pub(crate) struct MemberContext {
     pub(crate) voting: Arc<Voting>,
     /// Whether the members' volumes have room for more.
     pub(crate) room: Arc<Room>,
+    pub(crate) integrity: Arc<Integrity>,
+    pub(crate) old_gateways: Arc<OldGateways>,
     proofs: Arc<BoundedCache<Bytes, SessionProof>>,
     closed: Arc<AtomicBool>,
 }
@@ -78,11 +84,35 @@ impl MemberContext {
         leadership: Leadership,
         channels: MemberChannels,
         voting: Voting,
+        integrity: Arc<Integrity>,
     ) -> Self {
         let proofs = Arc::new(BoundedCache::new(PROOFS_MAX, None));
         let (heard, histories, closed) = (Arc::default(), Arc::default(), Arc::default());
-        let (voting, room) = (Arc::new(voting), Arc::default());
-        Self { group, leadership, channels, heard, histories, voting, room, proofs, closed }
+        let (voting, room, old_gateways) = (Arc::new(voting), Arc::default(), Arc::default());
+        Self {
+            group,
+            leadership,
+            channels,
+            heard,
+            histories,
+            voting,
+            room,
+            integrity,
+            old_gateways,
+            proofs,
+            closed,
+        }
+    }
+
+    /// The latest core version that this member can put in force now.
+    pub(crate) async fn core_version_max(&self, view: View) -> Result<u32, Status> {
+        let are_gone = self.old_gateways.are_gone();
+        reading(move || {
+            let may_sign = query::core_version(&view).map_err(store_failed)? >= CORE_VERSION_SIGNED
+                || are_gone && view.is_indexed().map_err(store_failed)?;
+            Ok(if may_sign { CORE_VERSION_MAX } else { CORE_VERSION_SIGNED - 1 })
+        })
+        .await
     }
 
     /// Takes no more work: from now on every call is sent away.

@@ -21,3 +21,4 @@ pub use crate::cluster::group::{GroupError, ROLE, member_id};
 pub use crate::storage::store::StoreError;
 pub use config::{Config, DetectionConfig, LogLimits, Timing, read_config};
 pub use member::{MemberError, run};
+pub use storage::integrity::trust_state;

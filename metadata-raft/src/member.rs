@@ -46,7 +46,7 @@ use tower::Layer;
 pub use self::error::MemberError;
 use self::leading::Leading;
 use self::open::Opened;
-use self::upkeep::{collect_garbage, sweep, sync_mark};
+use self::upkeep::{collect_garbage, index_log, sweep, sync_mark};
 use crate::audit::detection::Detection;
 use crate::audit::{self, Events};
 use crate::cluster::clock::Clock;
@@ -74,10 +74,12 @@ use crate::rpc::login::throttle::Guesses;
 use crate::rpc::login::{Login, LoginCounters};
 use crate::rpc::presence::{PeerCalls, Presence};
 use crate::rpc::serve::{Internal, Snapshots, routes};
-use crate::storage::machine::{Machine, PreparedCache};
+use crate::storage::machine::Machine;
+use crate::storage::state_hash::StateHashes;
 use crate::storage::store::{Store, StoreError};
 use crate::storage::truncation::{LogPolicy, Sent, Truncation};
 use crate::storage::types::Raft;
+use crate::tasks::comparison::Comparisons;
 use crate::tasks::detection::{assess_weekly, exchange};
 use crate::tasks::duties::Duties;
 use crate::tasks::election::{self, HandOver};
@@ -92,7 +94,7 @@ const BACKLOG: u32 = 1024;
 /// How long the database may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Calls by which members keep each other up to date, and nodes themselves.
-const QUIET: [&str; 19] = [
+const QUIET: [&str; 20] = [
     "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
     "/coffer.internal.v1.AuditSyncService/FlushEvents",
     "/coffer.internal.v1.MemberService/AppendEvents",
@@ -106,6 +108,7 @@ const QUIET: [&str; 19] = [
     "/coffer.internal.v1.MemberService/GetCoreVersion",
     "/coffer.internal.v1.MemberService/GetGuesses",
     "/coffer.internal.v1.MemberService/GetReadIndex",
+    "/coffer.internal.v1.SnapshotService/HashState",
     "/coffer.v1.ClusterService/GetDescriptor",
     "/coffer.v1.ClusterService/GetStatus",
     "/coffer.v1.PeersService/CheckSessions",
@@ -258,10 +261,10 @@ impl Running {
             Some(address) => Some(listen(address).await?),
             None => None,
         };
-        let Opened { group, store, log, opaque, tls } = opened;
+        let Opened { group, store, log, opaque, tls, integrity, is_upgraded } = opened;
         let channels = MemberChannels::new(&group, &tls, &config.moved)?;
-        let prepared = Arc::new(PreparedCache::default());
-        let machine = Machine::new(Arc::clone(&store), group.cluster(), Arc::clone(&prepared));
+        let machine = Machine::new(Arc::clone(&store), group.cluster(), Arc::clone(&integrity));
+        let (prepared, recent) = (machine.prepared(), machine.recent());
         let sent = Sent::default();
         let (higher_votes, votes) = HigherVoteSender::new();
         let silence = Silence::default();
@@ -297,8 +300,16 @@ impl Running {
             rejected_candidate: Arc::default(),
         };
         let voting = Voting::new(Arc::clone(&store))?;
-        let context =
-            MemberContext::new(Arc::clone(&group), leadership.clone(), channels.clone(), voting);
+        let context = MemberContext::new(
+            Arc::clone(&group),
+            leadership.clone(),
+            channels.clone(),
+            voting,
+            integrity,
+        );
+        if is_upgraded {
+            context.old_gateways.note();
+        }
         let reads = Reads::start(leadership.clone(), channels.clone(), Arc::clone(&store), &tasks);
         let channels_of_clock = channels.clone();
         let batcher = Batcher {
@@ -354,6 +365,8 @@ impl Running {
             prepared,
             listings: Arc::clone(&listings),
             positions: Arc::new(Positions::new(Arc::clone(&group))),
+            recent: Arc::clone(&recent),
+            is_signing: Arc::default(),
         };
         let login = Login {
             context: context.clone(),
@@ -387,7 +400,13 @@ impl Running {
             Arc::clone(&events),
             watch.audit(),
         );
-        let snapshots = Snapshots::new(greeter.clone(), Arc::clone(&store));
+        let hashes = Arc::<StateHashes>::default();
+        let snapshots = Snapshots::new(
+            greeter.clone(),
+            Arc::clone(&store),
+            Arc::clone(&recent),
+            Arc::clone(&hashes),
+        );
         let admin =
             Admin { context: context.clone(), reads: reads.clone(), proposer: proposer.clone() };
         let vouching = Vouching { context: context.clone(), reads: reads.clone() };
@@ -419,7 +438,11 @@ impl Running {
         tasks.spawn("higher votes", votes.step_down_for_each(raft.clone(), tasks.token()));
         tasks.spawn("garbage", collect_garbage(Arc::clone(&store), tasks.token()));
         tasks.spawn("durable mark", sync_mark(Arc::clone(&store), tasks.token()));
-        tasks.spawn("sweeper", sweep(listings, tasks.token()));
+        tasks.spawn("sweeper", sweep(listings, Arc::clone(&recent), tasks.token()));
+        tasks.spawn("log index", index_log(Arc::clone(&store), Arc::clone(&recent), tasks.token()));
+        let comparisons =
+            Comparisons { context: context.clone(), recent, hashes, audit: watch.audit() };
+        tasks.spawn("state comparison", comparisons.watch(tasks.token()));
         tasks.spawn("unfinished logins", login.watch_attempts(watch.audit(), tasks.token()));
         if collect != Collect::Nothing {
             let (outbox, events, context) = (watch.outbox(), Arc::clone(&events), context.clone());
@@ -462,6 +485,7 @@ impl Running {
         };
         figures::show(&metrics, &context.leadership, &log_of_metrics, &store)
             .map_err(WatchError::from)?;
+        figures::show_integrity(&metrics, &context).map_err(WatchError::from)?;
         figures::show_queues(&metrics, &leading.reads, &proposer);
         let of_leader =
             figures::OfLeader::new(&metrics, watch.audit()).map_err(WatchError::from)?;

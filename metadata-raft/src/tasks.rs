@@ -1,6 +1,7 @@
 //! Background tasks of a member.
 
 pub(crate) mod audit;
+pub(crate) mod comparison;
 pub(crate) mod detection;
 pub(crate) mod duties;
 pub(crate) mod election;

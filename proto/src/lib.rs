@@ -49,6 +49,7 @@ pub mod internal {
     tonic::include_proto!("coffer.internal.v1");
 }
 
+pub mod ask;
 mod pieces;
 pub use pieces::InPieces;
 
@@ -69,6 +70,8 @@ pub const QUERIES_PER_READ: usize = 64;
 pub const PAST_ROWS_PER_QUERY: usize = 256;
 /// The most earlier access records that come with the requested one.
 pub const EARLIER_RECORDS_MAX: u32 = 1024;
+/// The most names in one `EndingsQuery`.
+pub const NAMES_PER_ENDINGS: usize = 1024;
 /// The most slots in one range of a query.
 pub const SLOTS_PER_QUERY: u64 = 1024;
 /// The most entries in one page.
@@ -153,7 +156,7 @@ pub const REFUSALS: [&str; 56] = [
 ];
 
 /// The other reasons: mistakes of callers, and answers that belong to normal work. They are counted together.
-pub const OTHER_REASONS: [&str; 103] = [
+pub const OTHER_REASONS: [&str; 106] = [
     "ANSWER_TOO_LARGE",
     "ANSWER_UNREADABLE",
     "ARCHIVE_TOO_LARGE",
@@ -202,6 +205,7 @@ pub const OTHER_REASONS: [&str; 103] = [
     "NOT_A_REPLACEMENT",
     "NOT_COMPARED",
     "NOT_FOUND",
+    "NOT_INDEXED",
     "NOT_NEXT",
     "NO_CLUSTER",
     "NO_HISTORY",
@@ -239,6 +243,7 @@ pub const OTHER_REASONS: [&str; 103] = [
     "SNAPSHOT_UNDER_WAY",
     "SNAPSHOT_VERSION",
     "STALE_REPORT",
+    "STATE_GONE",
     "STOPPING",
     "STREAM_MALFORMED",
     "TAGS",
@@ -246,6 +251,7 @@ pub const OTHER_REASONS: [&str; 103] = [
     "TOO_DEEP",
     "TOO_MANY_ALERT_SETTINGS",
     "TOO_MANY_CHUNKS",
+    "TOO_MANY_CLAIMS",
     "TOO_MANY_PEERS",
     "TRANSFER_CANCELLED",
     "TRANSFER_UNKNOWN",

@@ -65,6 +65,8 @@ use crate::command::security::alerts::Alerts;
 use crate::command::security::assess::Assess;
 use crate::command::security::audit::AuditCommand;
 use crate::command::security::detect::Detect;
+use crate::command::security::proof::ProofCommand;
+use crate::command::security::verify::Verify;
 use crate::command::sharing::access::Access;
 use crate::command::sharing::group::GroupCommand;
 use crate::command::sharing::rotate_keys::RotateKeys;
@@ -199,6 +201,15 @@ pub(crate) enum Command {
     /// Replays generated attacks and normal weeks in memory, and reports what was found, what was missed, and the false
     /// alarms. It reads no real data.
     Assess(Assess),
+    /// Check that no server hides, removes or rolls back files
+    ///
+    /// Compares a tree across all metadata members, and with the inventory of the previous run on this machine. Lists
+    /// what has gone since, and who removed it. Exits with 10 if a server is at fault, and with 9 if something could not
+    /// be confirmed. It reads no content; `coffer check` does.
+    Verify(Verify),
+    /// Print checkpoints, and examine evidence against servers
+    #[command(subcommand)]
+    Proof(ProofCommand),
     /// Create and manage groups of users
     #[command(subcommand)]
     Group(GroupCommand),
@@ -411,6 +422,8 @@ impl Command {
             Self::Alerts(args) => args.run(&console).await,
             Self::Detect(args) => args.run(&console),
             Self::Assess(args) => args.run(&console),
+            Self::Verify(args) => args.run(&console).await,
+            Self::Proof(command) => command.run(&console).await,
             Self::Group(command) => command.run(&console).await,
             Self::Discover => peers::discover::run(&console).await,
             Self::Peer(args) => args.run(&console).await,

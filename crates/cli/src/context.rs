@@ -83,11 +83,20 @@ impl Console {
         if let Some(warning) = session.ransomware_warning().await {
             output::warn_of_ransomware(&warning);
         }
+        // After an outage or a failed verification, the checks stay pending for the next command.
+        let error = done.as_ref().err().and_then(anyhow::Error::downcast_ref::<ClientError>);
+        let is_checked = !error.is_some_and(|it| it.is_temporary() || it.is_verification_failure());
+        let contradiction = if is_checked {
+            session.cross_check().await.err()
+        } else {
+            session.take_contradiction()
+        };
         // What was seen is remembered also when the command failed.
         let saved = session.save_marks().await;
         session.settle().await;
         self.tell_ways(&session);
         let mut skipped = session.skipped();
+        skipped.extend(contradiction);
         // The last skipped item becomes the command's error, unless the command has its own.
         let done = done.and_then(|()| skipped.pop().map_or(Ok(()), |error| Err(error.into())));
         skipped.into_iter().for_each(|error| output::report(&error.into()));

@@ -40,6 +40,7 @@ fn main() -> ExitCode {
         .unwrap_or_else(|error| refuse(&error));
     let name = matches.subcommand_name().unwrap_or_default().to_owned();
     let cli = Cli::from_arg_matches(&matches).unwrap_or_else(|error| refuse(&error));
+    coffer_client::on_warning(output::warn);
     if !cli.global.json {
         coffer_client::when_waiting(output::remark);
     }

@@ -7,7 +7,7 @@ use coffer_crypto::content::{Attrs, Mode, Xattrs};
 use coffer_crypto::error::CryptoError;
 use coffer_crypto::hpke::{HpkePublicKey, VaultKeyContext, seal_vault_key};
 use coffer_crypto::keyring::{
-    Keyring, KeyringKey, KeyringOwner, OpenKeyring, RecoveryCode, SealedKeyring,
+    Keyring, KeyringKey, KeyringOwner, KeyringWrap, OpenKeyring, RecoveryCode, SealedKeyring,
 };
 use coffer_crypto::keys::{DirectorySecret, ObjectKey};
 use coffer_crypto::login::{
@@ -19,7 +19,7 @@ use coffer_crypto::random::{inode_id, principal_id};
 use coffer_crypto::session::{BearerToken, KeptSession, SessionSecrets};
 use coffer_crypto::sign::SessionKey;
 use coffer_model::SUITE;
-use coffer_model::bundle::{Author, OpProof};
+use coffer_model::bundle::OpProof;
 use coffer_model::encoding::decode;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::{ClusterId, InodeId, PrincipalId};
@@ -33,10 +33,11 @@ use coffer_service::grpc::status::reason_of;
 use tonic::{Code, Status};
 
 use crate::history::retention::Unlocked;
+use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
-use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{FIRST_KEY, HOME_MODE, Keys, seal_attributes};
-use crate::metadata::verify::{Checked, Verifier, user_record};
+use crate::metadata::verify::{Checked, Need, Verifier, user_record};
 use crate::namespace::usage::has_local_custody;
 use crate::session::Session;
 use crate::session::state::SessionState;
@@ -48,6 +49,7 @@ use crate::types::error::ClientError;
 mod pins;
 mod renewal;
 pub(crate) mod sessions;
+mod signing;
 #[cfg(test)]
 pub(crate) use renewal::NewKeys;
 
@@ -63,6 +65,7 @@ pub struct Engine {
     transport: Arc<dyn Transport>,
     pinned: Pinned,
     state_dir: StateDir,
+    pin: Arc<SigningPin>,
 }
 
 /// What kind of account is made.
@@ -124,19 +127,20 @@ impl Engine {
     ) -> Result<Self, ClientError> {
         let pinned = Pinned::meet(endpoint, &state_dir).await?;
         let transport = Arc::new(pinned.transport(route)?);
-        Ok(Self { transport, pinned, state_dir })
+        Ok(Self::over(transport, pinned, state_dir))
     }
 
     /// The cluster a session is of.
     pub fn of_session(state: &SessionState, state_dir: StateDir) -> Result<Self, ClientError> {
         let pinned = state.pinned.clone();
         let transport = Arc::new(pinned.transport(ChunkRoute::Auto)?);
-        Ok(Self { transport, pinned, state_dir })
+        Ok(Self::over(transport, pinned, state_dir))
     }
 
     /// The cluster `pinned`, over a given transport.
     pub fn over(transport: Arc<dyn Transport>, pinned: Pinned, state_dir: StateDir) -> Self {
-        Self { transport, pinned, state_dir }
+        let pin = Arc::new(SigningPin::of(&state_dir, &pinned.cluster));
+        Self { transport, pinned, state_dir, pin }
     }
 
     /// The cluster.
@@ -209,23 +213,14 @@ impl Engine {
         let clock = LogClock::default();
         clock.note(answer.log_time_ms);
         let cluster = self.pinned.cluster;
-        let registration = Registration::new(cluster, name, login_record, &export_key, options)?;
-        let by = Signing {
-            transport: self.transport.as_ref(),
-            session: None,
-            cluster: self.pinned.cluster,
-            principal: registration.user.principal,
-            author: Author::Identity,
-            clock: &clock,
-        };
-        let identity = &registration.opened.keyring.identity;
-        let Submitted { mut outcomes, .. } =
-            submit(&by, identity, std::slice::from_ref(&registration.op)).await?;
-        match outcomes.pop() {
-            Some(Ok(_)) => Ok((registration, clock)),
-            Some(Err(rejection)) => Err(ClientError::rejected(rejection, name.as_str())),
-            None => Err(ClientError::Stopped),
-        }
+        let mark = self.signed_answers_mark(name).await?;
+        let registration =
+            Registration::new(cluster, name, (login_record, &export_key), mark, options)?;
+        let signer = (name, registration.user.principal, &registration.opened.keyring.identity);
+        let ops = std::slice::from_ref(&registration.op);
+        let outcome = self.submit_as(signer, &clock, ops, Some(Need::Warn)).await?;
+        outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
+        Ok((registration, clock))
     }
 
     /// Logs in, and opens a session of twelve hours. The state is for [`crate::SessionFile::save`].
@@ -367,6 +362,7 @@ impl Engine {
             other => other.into(),
         })?;
         opened.verify(&user.leaf.identity, &HpkePublicKey::from_bytes(user.leaf.hpke))?;
+        self.heed_mark(&sealed);
         let clock = LogClock::default();
         self.seal_keyring_anew(name, &user, &opened.keyring, (new, open), &clock).await
     }
@@ -397,10 +393,11 @@ impl Engine {
         let (login_record, export_key, answer) = self.new_login(name, password).await?;
         clock.note(answer.log_time_ms);
         let (key, recovery_code) = (KeyringKey::generate(), RecoveryCode::generate());
-        let wraps = vec![
+        let wraps = [
             key.wrap_for_password(&owner, &export_key),
             key.wrap_for_recovery(&owner, &recovery_code),
         ];
+        let wraps = wraps.into_iter().chain(self.signed_answers_mark(name).await?).collect();
         let epoch = user.leaf.keyring_epoch + 1;
         let sealed = SealedKeyring::seal(&owner, epoch, &key, keyring, wraps)?.encode();
         self.replace_keyring((name, user), keyring, sealed, login_record, clock, open).await?;
@@ -425,35 +422,23 @@ impl Engine {
         };
         let change = Change { key: name.clone(), expected: Some(user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring, login_record]);
-        let by = Signing {
-            transport: self.transport.as_ref(),
-            session: None,
-            cluster: self.pinned.cluster,
-            principal: user.leaf.principal,
-            author: Author::Identity,
-            clock,
-        };
+        let (signer, need) =
+            ((name, user.leaf.principal, &opened.identity), Some(Need::Confirmation));
         let mut ops = vec![op];
         if open == OpenSessions::End {
             ops.push(PlannedOp::new(Op::EndSessions, Vec::new()));
         }
-        let submitted = match submit(&by, &opened.identity, &ops).await {
+        let submitted = match self.submit_as(signer, clock, &ops, need).await {
             // Members of an earlier release do not know how to end sessions, and refuse both.
-            Err(ClientError::Refused { .. }) if ops.len() > 1 => {
+            Err(ClientError::Refused { .. }) if ops.len() > 1 && !self.pin.is_required() => {
                 tracing::warn!(
                     "existing sessions were not revoked because the cluster is being upgraded"
                 );
-                submit(&by, &opened.identity, &ops[..1]).await
+                self.submit_as(signer, clock, &ops[..1], need).await
             }
             submitted => submitted,
         };
-        let Submitted { mut outcomes, .. } = submitted?;
-        outcomes.truncate(1);
-        match outcomes.pop() {
-            Some(Ok(_)) => Ok(()),
-            Some(Err(rejection)) => Err(ClientError::rejected(rejection, name.as_str())),
-            None => Err(ClientError::Stopped),
-        }
+        submitted?.map(drop).map_err(|rejection| ClientError::rejected(rejection, name.as_str()))
     }
 
     /// The account of a user who can prove the password.
@@ -461,7 +446,10 @@ impl Engine {
         let mut attempt = 1;
         loop {
             match self.prove_password(name, password).await {
-                Ok(account) => return Ok(account),
+                Ok(account) => {
+                    self.heed_mark(&account.sealed);
+                    return Ok(account);
+                }
                 Err(LoginStop::BeginAnew(status)) if attempt < LOGIN_ATTEMPTS => {
                     tracing::debug!(code = ?status.code(), "a login begins anew");
                     attempt += 1;
@@ -509,7 +497,7 @@ impl Engine {
         clock: &LogClock,
     ) -> Result<SessionState, ClientError> {
         let key = SessionKey::generate();
-        let certificate = self.open_session(user, &opened, &key, clock).await?;
+        let certificate = self.open_session((name, user), &opened, &key, clock).await?;
         let Keyring { hpke, pins, former, .. } = opened.keyring;
         let secrets = SessionSecrets { key, hpke, pins, former };
         let &UserLeaf { principal, home, identity, .. } = user;
@@ -548,20 +536,12 @@ impl Engine {
     /// Signs a certificate for `key` and puts it into the log.
     async fn open_session(
         &self,
-        user: &UserLeaf,
+        (name, user): (&UserName, &UserLeaf),
         opened: &OpenKeyring,
         key: &SessionKey,
         clock: &LogClock,
     ) -> Result<SignedCertificate, ClientError> {
         let identity = &opened.keyring.identity;
-        let by = Signing {
-            transport: self.transport.as_ref(),
-            session: None,
-            cluster: self.pinned.cluster,
-            principal: user.principal,
-            author: Author::Identity,
-            clock,
-        };
         let mut last = None;
         for _ in 0..SESSION_ATTEMPTS {
             let issued = clock.now();
@@ -578,21 +558,18 @@ impl Engine {
             let leaf = SessionLeaf { certificate: certificate.clone(), closed: false };
             let key = certificate.certificate.hash();
             let op = Op::OpenSession { session: Change { key, expected: None, leaf } };
-            let Submitted { mut outcomes, .. } =
-                submit(&by, identity, &[PlannedOp::new(op, Vec::new())]).await?;
-            match outcomes.pop() {
-                Some(Ok(_)) => return Ok(certificate),
+            // The first read of the session shows that it is in the log, and is confirmed.
+            let ops = [PlannedOp::new(op, Vec::new())];
+            match self.submit_as((name, user.principal, identity), clock, &ops, None).await? {
+                Ok(_) => return Ok(certificate),
                 // The certificate's times did not fit; submitting has told us log time meanwhile.
-                Some(Err(rejection @ Rejection::Invalid(_))) => last = Some(rejection),
+                Err(rejection @ Rejection::Invalid(_)) => last = Some(rejection),
                 // The identity is the user's own: nothing else keeps a session from being opened.
-                Some(Err(Rejection::Denied)) => {
+                Err(Rejection::Denied) => {
                     let what = "an administrator has suspended this user".to_owned();
                     return Err(ClientError::Denied { what });
                 }
-                Some(Err(rejection)) => {
-                    return Err(ClientError::rejected(rejection, "the session"));
-                }
-                None => return Err(ClientError::Stopped),
+                Err(rejection) => return Err(ClientError::rejected(rejection, "the session")),
             }
         }
         let rejection = last.unwrap_or(Rejection::Denied);
@@ -624,7 +601,9 @@ impl Engine {
             Credentials::new(self.pinned.cluster, certificate.certificate.hash(), key);
         identities.push(identity);
         let verifier = Verifier::new(self.pinned.cluster, principal, identities);
-        let vault = verifier.fetch_own_vault(&*self.transport, &credentials, home).await?;
+        let members = self.members(Some(name))?;
+        let vault = verifier.fetch_own_vault(&members, &credentials, home).await?;
+        members.confirm(Some(&credentials), Need::Warn).await?;
         Ok(SessionState {
             pinned: self.pinned.clone(),
             principal,
@@ -640,7 +619,12 @@ impl Engine {
 
     /// A session from its state.
     pub fn session(&self, state: SessionState) -> Result<Session, ClientError> {
-        Session::resume_over(Arc::clone(&self.transport), state, &self.state_dir)
+        Session::resume_with(
+            Arc::clone(&self.transport),
+            state,
+            &self.state_dir,
+            Arc::clone(&self.pin),
+        )
     }
 }
 
@@ -743,18 +727,19 @@ impl Registration {
     fn new(
         cluster: ClusterId,
         name: &UserName,
-        login_record: Vec<u8>,
-        export_key: &ExportKey,
+        (login_record, export_key): (Vec<u8>, &ExportKey),
+        mark: Option<KeyringWrap>,
         options: &AccountOptions,
     ) -> Result<Self, ClientError> {
         let principal = principal_id();
         let owner = KeyringOwner { cluster, principal };
         let (keyring, key) = (Keyring::generate(), KeyringKey::generate());
         let recovery_code = RecoveryCode::generate();
-        let wraps = vec![
+        let wraps = [
             key.wrap_for_password(&owner, export_key),
             key.wrap_for_recovery(&owner, &recovery_code),
         ];
+        let wraps = wraps.into_iter().chain(mark).collect();
         let sealed = SealedKeyring::seal(&owner, 1, &key, &keyring, wraps)?.encode();
         let (user, op) =
             register_op(cluster, name, &owner, &keyring, login_record, sealed, options)?;

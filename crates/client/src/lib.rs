@@ -49,6 +49,7 @@ pub use inodes::listing::{DirectoryEntry, DirectoryReader};
 pub use inodes::lookup::{Lookup, Vacancy};
 pub use local::cache::{CacheState, ChunkCache, Serving};
 pub use local::state_dir::StateDir;
+pub use metadata::verify::CosignedCheckpoint;
 pub use namespace::acl::groups::{GroupChange, GroupItem, GroupMember};
 pub use namespace::acl::rotate::Rotation;
 pub use namespace::acl::sharing::{AccessChange, AccessChanged, AccessGrant, SharedItem};
@@ -64,6 +65,7 @@ pub use session::Session;
 pub use session::bursts::RansomwareWarning;
 pub use session::reports::Suspicion;
 pub use session::state::{SessionFile, SessionState};
+pub use session::verification::{VerificationStatus, forget_verified_state};
 pub use transport::pinning::{
     Authority, Endpoint, Pinned, authority_of, is_user_of, known_clusters,
 };
@@ -73,6 +75,7 @@ pub use transport::{
 };
 pub use tree::restore::{SetBack, SetBackMode};
 pub use tree::sync::{Emptied, SyncReport};
+pub use tree::verify::{Fate, VerifyReport};
 pub use types::error::ClientError;
 pub use types::filter::Selection;
 pub use types::options::{
@@ -80,4 +83,5 @@ pub use types::options::{
 };
 pub use types::progress::{Difference, Note, Progress, Report, Silent, Step, Transfer, TreeReport};
 pub use types::stat::{EntryInfo, Gone, How, Stat, TrashItem, VersionInfo};
+pub use types::warning::{Warning, on_warning};
 pub use util::rate_limit::RateLimit;

@@ -2,7 +2,11 @@
 
 pub(crate) mod cache;
 pub(crate) mod dir;
+pub(crate) mod evidence;
+pub(crate) mod inventory;
 pub(crate) mod journal;
+pub(crate) mod known_log;
+pub(crate) mod signing_pin;
 pub(crate) mod state_dir;
 pub(crate) mod trash;
 pub(crate) mod watermarks;

@@ -6,6 +6,7 @@ pub(crate) mod listings;
 pub(crate) mod reports;
 mod shared;
 pub(crate) mod state;
+pub(crate) mod verification;
 
 use std::sync::Arc;
 
@@ -118,6 +119,7 @@ impl Session {
     pub async fn save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {
+            connection.members.sync_file(true)?;
             connection.seen.save().map(|()| connection.verifier.checkpoints.save())
         })
         .await
@@ -127,9 +129,11 @@ impl Session {
     /// Adopts what other processes on this machine have seen of the cluster, so that this one accepts nothing older.
     pub async fn load_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
-        tokio::task::spawn_blocking(move || connection.seen.reload())
-            .await
-            .map_err(|_| ClientError::Stopped)?
+        tokio::task::spawn_blocking(move || {
+            connection.members.sync_file(false).and(connection.seen.reload())
+        })
+        .await
+        .map_err(|_| ClientError::Stopped)?
     }
 
     /// What names the session.

@@ -16,7 +16,7 @@ use coffer_metadata_core::retention::has_gap;
 use coffer_metadata_core::state::{CORE_VERSION_FIRST, CORE_VERSION_MAX, Event, OpRef, row_key};
 use coffer_metadata_core::{Command, MemoryTables, Overlay, Prepared, Reply, Table, apply};
 use coffer_model::SUITE;
-use coffer_model::bundle::Author;
+use coffer_model::answer::Method;
 use coffer_model::chunk::{Redundancy, ShardKey};
 use coffer_model::descriptor::{Descriptor, Member, SignedDescriptor, StorageNode};
 use coffer_model::encoding::{decode, encode};
@@ -42,7 +42,7 @@ use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
 use crate::local::state_dir::StateDir;
-use crate::metadata::commit::{Signing, Submitted, submit};
+use crate::metadata::commit::PlannedOp;
 use crate::metadata::verify::id_bytes;
 use crate::session::Session;
 use crate::session::state::SessionState;
@@ -52,6 +52,7 @@ use crate::types::clock::LogClock;
 
 pub(crate) mod peers;
 mod retention;
+pub(crate) mod signing;
 
 /// Log time when the cluster begins, in milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
@@ -66,7 +67,9 @@ type Tamper<T> = Mutex<Option<Box<dyn FnMut(&mut T) + Send>>>;
 pub(crate) struct FakeCluster {
     pub(crate) cluster: ClusterId,
     descriptor: SignedDescriptor,
-    member: IdentityKey,
+    members: Vec<IdentityKey>,
+    /// None for a cluster that does not sign its answers.
+    signing: Option<signing::Signing>,
     pub(crate) nodes: Vec<(NodeId, IdentityKey)>,
     state: Mutex<State>,
     /// How many calls there were, by name.
@@ -109,9 +112,19 @@ struct State {
 }
 
 impl FakeCluster {
+    /// One member that does not sign, so that only users' signatures protect the client.
     pub(crate) fn start() -> Arc<Self> {
+        Self::with(1, None)
+    }
+
+    /// Three members that sign their answers.
+    pub(crate) fn start_signing() -> Arc<Self> {
+        Self::with(3, Some(signing::Signing::default()))
+    }
+
+    fn with(members: usize, signing: Option<signing::Signing>) -> Arc<Self> {
         let administrator = IdentityKey::generate();
-        let member = IdentityKey::generate();
+        let members: Vec<_> = (0..members).map(|_| IdentityKey::generate()).collect();
         let nodes: Vec<(NodeId, IdentityKey)> = (1..=3)
             .map(|number| (NodeId::from_bytes([number; 16]), IdentityKey::generate()))
             .collect();
@@ -123,11 +136,14 @@ impl FakeCluster {
             authority: Vec::new(),
             administrators: vec![administrator.public_key()],
             quorum: 1,
-            members: vec![Member {
-                id: MemberId::from_u64(1),
-                key: member.public_key(),
-                address: "member:1".to_owned(),
-            }],
+            members: (1..)
+                .zip(&members)
+                .map(|(id, key)| Member {
+                    id: MemberId::from_u64(id),
+                    key: key.public_key(),
+                    address: format!("member:{id}"),
+                })
+                .collect(),
             nodes: nodes
                 .iter()
                 .map(|(id, key)| StorageNode {
@@ -151,7 +167,8 @@ impl FakeCluster {
         let fake = Arc::new(Self {
             cluster,
             descriptor,
-            member,
+            members,
+            signing,
             nodes,
             state: Mutex::new(State {
                 tables: MemoryTables::default(),
@@ -184,16 +201,18 @@ impl FakeCluster {
 
     /// Moves log time.
     pub(crate) fn tick(&self, ms: u64) {
-        let (member, time) = (MemberId::from_u64(1), LogTime::from_unix_ms(ms));
-        let bytes = encode(&(member, time));
-        let signature = self.member.sign(Domain::ClockReading, &self.cluster, &bytes);
-        let readings = vec![ClockReading { member, time, signature }];
+        let reading = |(id, key): (u64, &IdentityKey)| {
+            let (member, time) = (MemberId::from_u64(id), LogTime::from_unix_ms(ms));
+            let signature = key.sign(Domain::ClockReading, &self.cluster, &encode(&(member, time)));
+            ClockReading { member, time, signature }
+        };
+        let readings = (1..).zip(&self.members).map(reading).collect();
         self.apply(Command::System(SystemOp::Tick { readings }));
     }
 
     fn position(&self, revision: u64) -> Bytes {
         let member = MemberId::from_u64(1);
-        encode(&Position::sign(&self.cluster, member, revision, &self.member)).into()
+        encode(&Position::sign(&self.cluster, member, revision, &self.members[0])).into()
     }
 
     /// Has another file name a chunk.
@@ -237,7 +256,7 @@ impl FakeCluster {
     }
 
     /// A new user. Login itself needs the server half, which is elsewhere.
-    pub(crate) async fn register(&self, name: &str) -> TestUser {
+    pub(crate) async fn register(self: &Arc<Self>, name: &str) -> TestUser {
         let name: UserName = name.parse().unwrap();
         let (keyring, key) = (Keyring::generate(), KeyringKey::generate());
         let owner = KeyringOwner { cluster: self.cluster, principal: principal_id() };
@@ -256,17 +275,7 @@ impl FakeCluster {
         .unwrap();
         let Op::Register { user, .. } = &planned.op else { panic!("another op") };
         let leaf = user.leaf.clone();
-        let clock = LogClock::default();
-        let by = Signing {
-            transport: self,
-            session: None,
-            cluster: self.cluster,
-            principal: owner.principal,
-            author: Author::Identity,
-            clock: &clock,
-        };
-        let Submitted { outcomes, .. } = submit(&by, &keyring.identity, &[planned]).await.unwrap();
-        outcomes[0].as_ref().unwrap();
+        self.submit_as((&name, owner.principal, &keyring.identity), planned).await;
         TestUser { name, owner, leaf, sealed, code }
     }
 
@@ -283,18 +292,17 @@ impl FakeCluster {
         let found = query::object(&self.state().tables, user.owner.principal, &object);
         let hash = found.unwrap().unwrap().hash;
         let (leaf, op) = keys.record(&state, (&user.leaf, hash), sealed.encode(), vec![1]);
-        let clock = LogClock::default();
-        let by = Signing {
-            transport: &**self,
-            session: None,
-            cluster: self.cluster,
-            principal: user.owner.principal,
-            author: Author::Identity,
-            clock: &clock,
-        };
-        let Submitted { outcomes, .. } = submit(&by, &old.identity, &[op]).await.unwrap();
-        outcomes[0].as_ref().unwrap();
+        self.submit_as((&user.name, user.owner.principal, &old.identity), op).await;
         TestUser { leaf, sealed, code, ..user }
+    }
+
+    async fn submit_as(
+        self: &Arc<Self>,
+        by: (&UserName, PrincipalId, &IdentityKey),
+        op: PlannedOp,
+    ) {
+        let engine = Engine::over(self.clone(), self.pinned(), StateDir::nowhere());
+        engine.submit_as(by, &LogClock::default(), &[op], None).await.unwrap().unwrap();
     }
 
     /// A session of a user.
@@ -365,7 +373,7 @@ impl FakeCluster {
             grant,
             expires_unix_ms: 0,
         };
-        ticket.sign(&self.member).into()
+        ticket.sign(&self.members[0]).into()
     }
 
     /// Receipts of two nodes.
@@ -492,6 +500,15 @@ impl Answers<'_> {
         let ended = held.ended.map(|ended| self.leaf(ended));
         let first = held.first.map(|first| self.leaf(first));
         pb::Holding { entry: Some(self.entry(entry)), ended, began_ms, ended_ms, first }
+    }
+
+    fn timed_ops(&mut self, events: Vec<Event>) -> Vec<pb::RetentionOp> {
+        let timed = |Event { at, time }| {
+            let hash = LeafHash::from_hash(Hash::from_bytes([0; 32]));
+            let op = Some(self.leaf(FoundLeaf { at, hash, payload: Vec::new(), time }));
+            pb::RetentionOp { op, log_time_ms: time.unix_ms() }
+        };
+        events.into_iter().map(timed).collect()
     }
 
     fn answer(&mut self, query: pb::query::Query) -> Result<pb::answer::Answer, Status> {
@@ -667,16 +684,21 @@ impl Answers<'_> {
                     after.as_ref(),
                 );
                 let (events, next) = found.map_err(refused)?;
-                let ops = events.into_iter().map(|Event { at, time }| {
-                    let hash = LeafHash::from_hash(Hash::from_bytes([0; 32]));
-                    let op =
-                        Some(self.leaf(query::FoundLeaf { at, hash, payload: Vec::new(), time }));
-                    pb::RetentionOp { op, log_time_ms: time.unix_ms() }
-                });
                 Answer::Retention(pb::RetentionAnswer {
-                    ops: ops.collect(),
+                    ops: self.timed_ops(events),
                     next: next.map(id_bytes).unwrap_or_default(),
                     hold_ms: query::policy(self.tables).unwrap().hold_ms,
+                })
+            }
+            Query::Endings(asked) => {
+                let hash =
+                    |bytes: &[u8]| LeafHash::from_hash(Hash::from_bytes(bytes.try_into().unwrap()));
+                let names = asked.entries.iter().map(|it| (inode(&it.directory), hash(&it.leaf)));
+                let found = query::endings(self.tables, principal, &names.collect(), asked.from);
+                let (events, next) = found.map_err(refused)?;
+                Answer::Endings(pb::EndingsAnswer {
+                    ops: self.timed_ops(events),
+                    next: next.unwrap_or(0),
                 })
             }
             Query::HistorySize(asked) => {
@@ -803,7 +825,7 @@ impl FakeCluster {
             proofs: Some(answers.proofs),
             answers: list,
         };
-        Ok(tampered(&self.on_read, answer))
+        Ok(answer)
     }
 
     fn list_now(
@@ -867,7 +889,7 @@ impl FakeCluster {
                 + u32::from(has_gap(&tables, &directory, request.at).unwrap()),
         };
         state.snapshots.insert(revision, tables);
-        Ok(tampered(&self.on_list, answer))
+        Ok(answer)
     }
 
     fn versions_now(
@@ -973,6 +995,18 @@ fn unused<'a, T: Send + 'a>() -> Answer<'a, T> {
 }
 
 impl Transport for FakeCluster {
+    fn ask<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        method: Method,
+        request: pb::AskRequest,
+    ) -> Answer<'a, pb::AskResponse> {
+        match self.signing {
+            Some(_) => ready(self.relay(session, method, request)),
+            None => unused(),
+        }
+    }
+
     fn submit<'a>(
         &'a self,
         _: Option<&'a Credentials>,
@@ -986,7 +1020,7 @@ impl Transport for FakeCluster {
         session: &'a Credentials,
         request: pb::ReadRequest,
     ) -> Answer<'a, pb::ReadResponse> {
-        ready(self.read_now(session, request))
+        ready(self.read_now(session, request).map(|it| tampered(&self.on_read, it)))
     }
 
     fn list<'a>(
@@ -994,7 +1028,7 @@ impl Transport for FakeCluster {
         session: &'a Credentials,
         request: pb::ListRequest,
     ) -> Answer<'a, pb::ListResponse> {
-        ready(self.list_now(session, request))
+        ready(self.list_now(session, request).map(|it| tampered(&self.on_list, it)))
     }
 
     fn list_versions<'a>(
@@ -1052,8 +1086,10 @@ impl Transport for FakeCluster {
     }
 
     fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {
-        let purge_hold_ms = Some(query::policy(&self.state().tables).unwrap().hold_ms);
-        Box::pin(async move { Ok(pb::GetStatusResponse { purge_hold_ms, ..Default::default() }) })
+        let policy = query::policy(&self.state().tables).unwrap();
+        let (purge_hold_ms, retention_ms) = (Some(policy.hold_ms), policy.retention_ms);
+        let status = pb::GetStatusResponse { purge_hold_ms, retention_ms, ..Default::default() };
+        Box::pin(async move { Ok(status) })
     }
 
     fn find_home<'a>(

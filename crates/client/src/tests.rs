@@ -47,8 +47,10 @@ mod revocations;
 mod searches;
 mod share_moves;
 mod sharing;
+mod signed;
 mod syncs;
 mod trees;
+mod verifies;
 
 /// A cluster with one user who is logged in.
 pub(crate) struct World {
@@ -60,7 +62,14 @@ pub(crate) struct World {
 
 impl World {
     async fn new() -> Self {
-        let cluster = FakeCluster::start();
+        Self::on(FakeCluster::start()).await
+    }
+
+    async fn signing() -> Self {
+        Self::on(FakeCluster::start_signing()).await
+    }
+
+    async fn on(cluster: Arc<FakeCluster>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let user = cluster.register("ada").await;
         let session = cluster.login(&user, &StateDir::at(dir.path().join("state"))).await;
@@ -913,10 +922,10 @@ async fn pages_go_on_from_their_token_and_from_no_other() {
 async fn a_descriptor_that_another_call_has_learnt_of_counts() {
     let world = World::new().await;
     let connection = world.session.connection();
-    let known = connection.descriptor.get();
-    assert!(!connection.knows_later(known.number).await.unwrap());
+    let known = connection.descriptors().get();
+    assert!(!connection.descriptors().knows_later(known.number).await.unwrap());
     connection
-        .descriptor
-        .learn(Descriptor { number: known.number + 1, ..Descriptor::clone(&known) });
-    assert!(connection.knows_later(known.number).await.unwrap());
+        .descriptors()
+        .learn(Descriptor { number: known.number + 1, ..Descriptor::clone(&known) }, Vec::new());
+    assert!(connection.descriptors().knows_later(known.number).await.unwrap());
 }

@@ -9,6 +9,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coffer_crypto::sign::SessionKey;
+use coffer_model::answer::Method;
 use coffer_model::id::{ChunkId, ClusterId};
 use coffer_model::session::{CertificateHash, PROOF_MS_MAX, SessionProof};
 use coffer_model::signing::Signer;
@@ -28,7 +29,7 @@ mod unreached;
 
 pub use addresses::own_network;
 pub use cluster::{ChunkRoute, ClusterTransport};
-pub use gateway::GatewayTransport;
+pub use gateway::{GatewayTransport, with_proof};
 pub use peers::{PeerEvents, PeersTransport};
 pub use repeat::Repeats;
 pub use unreached::{way_out, when_waiting};
@@ -38,6 +39,17 @@ pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
 /// The sealed API of a cluster.
 pub trait Transport: Send + Sync + 'static {
+    /// Makes a call whose answer a member signs. A transport without it stands for a cluster that does not sign.
+    fn ask<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
+        _: Method,
+        _: pb::AskRequest,
+    ) -> Answer<'a, pb::AskResponse> {
+        unimplemented()
+    }
+    /// Has the next calls use a new connection, to another gateway if there is one.
+    fn change_gateway(&self) {}
     /// Applies a bundle. A submission signed by an identity needs no session.
     fn submit<'a>(
         &'a self,
@@ -109,7 +121,7 @@ pub trait Transport: Send + Sync + 'static {
         _: Option<&'a Credentials>,
         _: pb::ListFindingsRequest,
     ) -> Answer<'a, pb::ListFindingsResponse> {
-        no_detection()
+        unimplemented()
     }
     /// Makes a file a decoy.
     fn watch_file<'a>(
@@ -117,7 +129,7 @@ pub trait Transport: Send + Sync + 'static {
         _: &'a Credentials,
         _: pb::WatchFileRequest,
     ) -> Answer<'a, pb::WatchFileResponse> {
-        no_detection()
+        unimplemented()
     }
     /// Reports evidence of an attack.
     fn report_finding<'a>(
@@ -125,7 +137,7 @@ pub trait Transport: Send + Sync + 'static {
         _: &'a Credentials,
         _: pb::ReportFindingRequest,
     ) -> Answer<'a, pb::ReportFindingResponse> {
-        no_detection()
+        unimplemented()
     }
     /// Stores chunks; `ids` are theirs, in the same order.
     fn put_chunks<'a>(
@@ -176,9 +188,14 @@ pub trait Transport: Send + Sync + 'static {
     }
 }
 
-/// A simulated cluster answers as a release without attack detection does.
-fn no_detection<'a, T: Send + 'a>() -> Answer<'a, T> {
-    Box::pin(std::future::ready(Err(Status::unimplemented("attack detection"))))
+/// Whether an `Ask` is a check at one member. It is not repeated: the next round does that.
+pub fn is_single_attempt(method: Method, request: &pb::AskRequest) -> bool {
+    method == Method::Check && request.member.is_some()
+}
+
+/// A simulated cluster answers as a release without the call does.
+fn unimplemented<'a, T: Send + 'a>() -> Answer<'a, T> {
+    Box::pin(std::future::ready(Err(Status::unimplemented(""))))
 }
 
 /// Which storage nodes are within reach of this machine.

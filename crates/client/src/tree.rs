@@ -5,3 +5,4 @@ pub(crate) mod get;
 pub(crate) mod put;
 pub(crate) mod restore;
 pub(crate) mod sync;
+pub(crate) mod verify;

@@ -7,3 +7,4 @@ pub(crate) mod options;
 pub(crate) mod progress;
 pub(crate) mod proxy;
 pub(crate) mod stat;
+pub(crate) mod warning;

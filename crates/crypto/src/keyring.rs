@@ -163,7 +163,7 @@ pub enum WrapKind {
     Password = 0,
     /// By the recovery code.
     Recovery = 1,
-    /// By a device's key; reserved.
+    /// Reserved for a device's key. The only wrap of this kind is [`KeyringWrap::signed_answers_mark`].
     Device = 2,
 }
 
@@ -263,7 +263,26 @@ impl KeyringKey {
     }
 }
 
+impl KeyringWrap {
+    /// Holds no key. It tells a new machine that the cluster signs its answers, and the user record's signature covers it.
+    pub const fn signed_answers_mark() -> Self {
+        Self { kind: WrapKind::Device, id: *b"coffer/signs/v1\0", bytes: Vec::new() }
+    }
+}
+
 impl SealedKeyring {
+    /// Whether it has the [`KeyringWrap::signed_answers_mark`].
+    pub fn requires_signed_answers(&self) -> bool {
+        self.wraps.contains(&KeyringWrap::signed_answers_mark())
+    }
+
+    /// Adds that mark, unless it is there.
+    pub fn require_signed_answers(&mut self) {
+        if !self.requires_signed_answers() && self.wraps.len() < WRAPS_MAX {
+            self.wraps.push(KeyringWrap::signed_answers_mark());
+        }
+    }
+
     /// Seals a keyring under its key. The first epoch is 1. Refuses two wraps of one kind: a keyring
     /// opens under one password and one recovery code.
     pub fn seal(

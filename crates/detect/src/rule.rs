@@ -68,7 +68,7 @@ rules! {
     RolledBack "rolled_back" "A client received an older state than it had already seen.",
     ChangedKey "changed_key" "A client received a key that differs from the one it pinned.",
     WrongChunk "wrong_chunk" "A server or peer returned data that does not match its hash.",
-    OtherLog "other_log" "A server follows a different metadata log than the leader.",
+    OtherLog "other_log" "A server has a different metadata log or state than a member.",
     AuditGap "audit_gap" "Audit events of a server are missing without explanation.",
 }
 

@@ -167,7 +167,9 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             let code = Code::Unavailable;
             return status_with_retry(code, "CLUSTER_UNAVAILABLE", text, &[], CLUSTER_PAUSE);
         }
-        E::Tampered { .. } | E::WrongCluster { .. } => {
+        E::Tampered { .. }
+        | E::WrongCluster { .. }
+        | E::Contradicted { is_about_log: false, .. } => {
             // Nobody else sees this: the caller gets the refusal, an administrator has to look.
             tracing::error!("cluster response failed verification; it may have been tampered with");
             (
@@ -176,7 +178,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
                 "stored data failed verification and may have been tampered with; contact your administrator",
             )
         }
-        E::RolledBack { .. } => {
+        E::RolledBack { .. } | E::Contradicted { .. } => {
             tracing::error!(
                 "cluster response is older than one seen before; the cluster may have been rolled back"
             );

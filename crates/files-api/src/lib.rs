@@ -176,6 +176,8 @@ impl Files {
     async fn admit<M: Message>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let bytes = request.get_ref().encoded_len();
         let (hash, session) = self.sessions.of(&request, bytes, &self.limits).await?;
+        // An earlier answer was false. The next call is the first chance to say so.
+        session.take_contradiction().map_or(Ok(()), |error| Err(refusal(&error)))?;
         let place = self.limits.calls.wait(session.principal(), bytes).await?;
         Ok(Call { hash, session, place, message: request.into_inner() })
     }

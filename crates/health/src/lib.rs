@@ -51,6 +51,11 @@ impl Finding {
     pub fn problem(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { level: Level::Problem, what: what.into(), fix: fix.into() }
     }
+
+    /// A finding of the level [`Level::Warning`].
+    pub fn warning(what: impl Into<String>, fix: impl Into<String>) -> Self {
+        Self { level: Level::Warning, ..Self::problem(what, fix) }
+    }
 }
 
 /// How many findings are of this level.
@@ -74,8 +79,27 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
             "restart it (`coffer metadata`) or check its log",
         ));
     }
+    for MemberStatus { id, state_differs_from, unchecked_seconds, .. } in &status.members {
+        if !state_differs_from.is_empty() {
+            found.push(Finding::problem(
+                format!(
+                    "the state of metadata member {id} differs from that of {}",
+                    state_differs_from.join(" and ")
+                ),
+                "a member is damaged or dishonest; follow the runbook CofferMembersDisagree",
+            ));
+        } else if unchecked_seconds.is_some_and(|seconds| seconds >= UNCHECKED_SECONDS_MAX) {
+            found.push(Finding::warning(
+                format!("metadata member {id} has not yet compared its snapshot with a third member, and confirms no answers"),
+                "start all members; if none is left to compare with, see `coffer member trust-state --help`",
+            ));
+        }
+    }
     found
 }
+
+/// A small state is compared within seconds of a snapshot.
+const UNCHECKED_SECONDS_MAX: u64 = 60;
 
 /// Which members do not keep up.
 pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {

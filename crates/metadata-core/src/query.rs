@@ -3,7 +3,8 @@
 
 use std::cell::RefCell;
 
-use coffer_model::bundle::OpProof;
+use coffer_model::answer::{LogHead, Logged};
+use coffer_model::bundle::{Header, OpProof};
 use coffer_model::hash::Hash;
 use coffer_model::id::{ChunkId, InodeId, NameTag, PrincipalId, RequestId};
 use coffer_model::log::{LogBody, LogEntry, NodeReport};
@@ -32,6 +33,7 @@ use crate::tables::{Table, TableError, Tables};
 
 mod access;
 mod audit;
+mod endings;
 mod listing;
 mod past;
 mod path;
@@ -51,6 +53,7 @@ pub use audit::{
     administered_homes, existed_at, files_below_since, is_public, is_suspended, listed_in,
     replaced_by, revoked_session,
 };
+pub use endings::endings;
 pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
@@ -708,6 +711,23 @@ pub fn revision(tables: &impl Tables) -> Result<u64, TableError> {
 pub fn log_leaf(tables: &impl Tables, sequence: u64) -> Result<Option<[u8; 32]>, TableError> {
     let entry: Option<LogEntry> = load(tables, Table::Log, &sequence.to_be_bytes())?;
     Ok(entry.map(|entry| entry.leaf()))
+}
+
+/// The entry that ends the first `size` entries of the log, if it is a bundle.
+pub fn logged(tables: &impl Tables, size: u64) -> Result<Option<Logged>, TableError> {
+    let Some(sequence) = size.checked_sub(1) else { return Ok(None) };
+    let entry: Option<LogEntry> = load(tables, Table::Log, &sequence.to_be_bytes())?;
+    let Some(LogBody::Bundle { header, outcomes, .. }) = entry.map(|entry| entry.body) else {
+        return Ok(None);
+    };
+    let header: Header = parse(Table::Log, &header)?;
+    Ok(Some(Logged::new(size, header.principal, header.request, &outcomes)))
+}
+
+/// The size and root of the log.
+pub fn log_head(tables: &impl Tables) -> Result<LogHead, TableError> {
+    let frontier = frontier(tables)?;
+    Ok(LogHead::new(frontier.size(), frontier.root()))
 }
 
 /// The root of the log.

@@ -14,7 +14,7 @@ use coffer_model::time::LogTime;
 use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
-pub const CORE_VERSION_MAX: u32 = 9;
+pub const CORE_VERSION_MAX: u32 = 10;
 /// The version a new cluster begins with. A later one comes into force by an op, once every member
 /// understands it. It never changes: a member that applies the first entry of a log years later has to come
 /// to the state that those came to who applied it first.
@@ -39,6 +39,8 @@ pub const CORE_VERSION_PUBLIC: u32 = 7;
 pub const CORE_VERSION_REVOKE: u32 = 8;
 /// The version from which owners can set retention rules and request purges.
 pub const CORE_VERSION_RETENTION: u32 = 9;
+/// The version from which members sign their answers. It changes no command.
+pub const CORE_VERSION_SIGNED: u32 = 10;
 
 /// Which op set a leaf.
 #[derive(

@@ -22,6 +22,8 @@ use crate::config::Config;
 pub const ROLE: &str = coffer_join::volume::METADATA;
 /// A storage node's role, as it stands in its certificate.
 pub(crate) const STORAGE_ROLE: &str = "storage";
+/// A gateway's role, as it stands in its certificate.
+pub(crate) const GATEWAY_ROLE: &str = "gateway";
 /// A descriptor or a layout longer than this is not one.
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
@@ -81,6 +83,11 @@ pub enum GroupError {
 /// as a little-endian number.
 pub fn member_id(identity: &ProcessIdentity) -> MemberId {
     MemberId::of_volume(identity.id())
+}
+
+/// A member as the audit log names a server. Its ID is half as long as a node's.
+pub(crate) fn server_id(member: MemberId) -> [u8; 16] {
+    (u128::from(member.as_u64()) << 64).to_be_bytes()
 }
 
 /// The member a certificate says it is for, if it is a member's. Whether the descriptor names that

@@ -7,6 +7,8 @@ use coffer_metadata_core::query::QueryError;
 use coffer_service::grpc::status::{status, status_with_retry};
 use tonic::{Code, Status};
 
+use crate::storage::store::TreeError;
+
 pub(crate) fn busy() -> Status {
     let text = "the metadata members are overloaded; try again shortly";
     status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
@@ -26,6 +28,16 @@ pub(crate) fn store_failed(error: TableError) -> Status {
     tracing::error!(%error, "cannot read the metadata store");
     let text = "this metadata member cannot read its store; try another member";
     status(Code::Unavailable, "STORE_FAILED", text, &[])
+}
+
+pub(crate) fn tree_failed(error: TreeError) -> Status {
+    match error {
+        TreeError::Store(error) => store_failed(error),
+        TreeError::NotIndexed => {
+            let text = "this metadata member is still indexing its log; try another member";
+            status(Code::Unavailable, "NOT_INDEXED", text, &[])
+        }
+    }
 }
 
 pub(crate) fn query_refused(error: QueryError) -> Status {

@@ -15,7 +15,7 @@ use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 
 use crate::cluster::clock::unix_ms;
-use crate::cluster::group::ROLE;
+use crate::cluster::group::{ROLE, server_id};
 use crate::cluster::nodes::{Condition, Nodes};
 use crate::context::MemberContext;
 use crate::raft::leadership::Leadership;
@@ -75,6 +75,35 @@ pub(crate) fn show(
     let help = "Latency of synced writes to the store";
     store.time_syncs(metrics.seconds("coffer_raft_fsync_seconds", help)?);
     Ok(())
+}
+
+/// Shows how this member's log and state compare with those of the others.
+pub(crate) fn show_integrity(
+    metrics: &Metrics,
+    context: &MemberContext,
+) -> Result<(), MetricsError> {
+    let (group, histories) = (Arc::downgrade(&context.group), Arc::clone(&context.histories));
+    let integrity = Arc::clone(&context.integrity);
+    let help = "Other members whose log or state differs from this member's";
+    metrics.gauges("coffer_members_disagreeing", help, &[], move || {
+        let differs_from = integrity.status().differs_from;
+        let mut others = group.upgrade().map(|group| group.others()).unwrap_or_default();
+        others.retain(|it| {
+            histories.is_same(it.id) == Some(false) || differs_from.contains(&it.id.as_u64())
+        });
+        Sample::single(number(others.len() as u64))
+    })?;
+    let integrity = Arc::clone(&context.integrity);
+    let help =
+        "1 if this member has installed a snapshot and not yet compared it with a third member";
+    metrics.gauges("coffer_state_unchecked", help, &[], move || {
+        Sample::single(flag(integrity.unchecked_from().is_some()))
+    })?;
+    let integrity = Arc::clone(&context.integrity);
+    let help = "When this member's state last matched that of the others; 0 if never";
+    metrics.gauges("coffer_state_compared_timestamp_seconds", help, &[], move || {
+        Sample::single(number(integrity.status().compared_ms / 1000))
+    })
 }
 
 /// Shows how much of what waits for this member does.
@@ -214,8 +243,7 @@ impl OfLeader {
             conditions.iter().filter(|(_, (is_reachable, it))| *is_reachable && it.other_log);
         let members = context.group.others();
         let members = members.iter().filter(|it| context.histories.is_same(it.id) == Some(false));
-        // A member's ID is half as long as a node's.
-        let members = members.map(|it| (u128::from(it.id.as_u64()) << 64).to_be_bytes());
+        let members = members.map(|it| server_id(it.id));
         for server in nodes.map(|(node, _)| *node.as_bytes()).chain(members) {
             self.audit.write(Event::against_server(ROLE, Rule::OtherLog.name(), &server));
         }

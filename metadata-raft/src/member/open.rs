@@ -3,6 +3,8 @@
 use std::sync::Arc;
 
 use coffer_login::Opaque;
+use coffer_metadata_core::state::CORE_VERSION_SIGNED;
+use coffer_metadata_core::{TableError, query};
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::process_of_certificate;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
@@ -10,6 +12,7 @@ use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 use super::MemberError;
 use crate::cluster::group::{Group, ROLE, Records, latest_descriptor, member_id};
 use crate::config::Config;
+use crate::storage::integrity::Integrity;
 use crate::storage::log::LogStore;
 use crate::storage::store::{Store, StoreError};
 use crate::threads::blocking;
@@ -21,6 +24,9 @@ pub(super) struct Opened {
     pub(super) log: LogStore,
     pub(super) opaque: Arc<Opaque>,
     pub(super) tls: Arc<LiveTls>,
+    pub(super) integrity: Arc<Integrity>,
+    /// Whether the store is from before signed answers, so that gateways of its release may still be running.
+    pub(super) is_upgraded: bool,
 }
 
 impl Opened {
@@ -56,15 +62,28 @@ impl Opened {
             records.check_named(&identity)?;
         }
         let store = Store::open(&path, &cluster, member_id(&identity))?;
-        let latest = latest_descriptor(&*store).map_err(|error| StoreError::Read {
-            what: "the descriptor",
+        let unread = |error: TableError| StoreError::Read {
+            what: "the cluster's settings",
             reason: error.to_string(),
-        })?;
+        };
+        let latest = latest_descriptor(&*store).map_err(unread)?;
+        let version = query::core_version(&*store).map_err(unread)?;
+        let is_upgraded = (1..CORE_VERSION_SIGNED).contains(&version);
+        let integrity =
+            Arc::new(Integrity::open(&config.data_dir, records.first.members.len() == 1));
         let group = Group::new(records, latest, identity)?;
         let log = LogStore::new(Arc::clone(&store))?;
         // Only now: a volume that is bound has a store, or has lost it.
         group.identity.bind(&cluster)?;
         opaque.stays_the_same(&config.opaque_setup, &config.data_dir)?;
-        Ok(Self { group: Arc::new(group), store, log, opaque: Arc::new(opaque), tls })
+        Ok(Self {
+            group: Arc::new(group),
+            store,
+            log,
+            opaque: Arc::new(opaque),
+            tls,
+            integrity,
+            is_upgraded,
+        })
     }
 }

@@ -42,6 +42,7 @@ use crate::storage::store::{Meta, View, WriteFault, all_rows};
 use crate::storage::types::{LogId, StoredMembership, Vote};
 
 mod administrators;
+mod integrity;
 mod join;
 mod kit;
 mod listings;
@@ -1150,6 +1151,7 @@ async fn a_member_the_log_does_not_reach_catches_up_by_snapshot() {
     for name in ["before", "while away 0", "during"] {
         group.assert_has(&alice, away, name).await;
     }
+    until("a matching comparison", || group.state_of(away).unchecked_seconds.is_none()).await;
     // It keeps what it got, and its log goes on behind it.
     group.crash(away).await;
     group.start(away).await.unwrap();

@@ -6,11 +6,14 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use crate::rpc::directory::listing::Listings;
-use crate::storage::store::Store;
+use crate::storage::recent::Recent;
+use crate::storage::store::{INDEX_STEP, Store};
 use crate::threads::blocking;
 
 /// How often what is too old is forgotten.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
+/// How often it is checked whether the log needs indexing.
+const INDEX_LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How often the mark of what is durable is synced.
 const SYNC_MARK_EVERY: Duration = Duration::from_secs(5);
 /// How often it is looked whether large values are to be written anew.
@@ -54,7 +57,22 @@ pub(super) async fn collect_garbage(store: Arc<Store>, stop: CancellationToken) 
     }
 }
 
-pub(super) async fn sweep(listings: Arc<Listings>, stop: CancellationToken) {
+/// Stores the upper nodes of the log's tree as the log grows, until it is told to stop.
+pub(super) async fn index_log(store: Arc<Store>, recent: Arc<Recent>, stop: CancellationToken) {
+    let mut indexed = 0;
+    while stop.run_until_cancelled(tokio::time::sleep(INDEX_LOOK_EVERY)).await.is_some() {
+        while recent.latest() >= indexed + INDEX_STEP && !stop.is_cancelled() {
+            let store = Arc::clone(&store);
+            // A store that fails ends the member by itself.
+            match blocking(move || store.index_log()).await {
+                Ok(Ok(reached)) if reached > indexed => indexed = reached,
+                _ => break,
+            }
+        }
+    }
+}
+
+pub(super) async fn sweep(listings: Arc<Listings>, recent: Arc<Recent>, stop: CancellationToken) {
     let mut tick = tokio::time::interval(SWEEP_EVERY);
     loop {
         tokio::select! {
@@ -62,5 +80,6 @@ pub(super) async fn sweep(listings: Arc<Listings>, stop: CancellationToken) {
             _ = tick.tick() => {}
         }
         listings.sweep();
+        recent.sweep();
     }
 }

@@ -1,17 +1,20 @@
 //! Whether two processes follow the same log.
 //!
 //! A volume that was put back from a copy, and a group that was founded once more from the same records, have a log of
-//! their own, with the same numbers as the one that others have followed. A **mark** is the number and the leaf hash of
-//! one entry. The log is never cut, so whoever's log is as long can check any mark. Members compare their newest
+//! their own, with the same numbers as the one that others have followed. A **mark** is the number of one entry and
+//! the root of the log up to it; before core version 10, the entry's leaf hash. The log is never cut, so whoever's log is as long can check any mark. Members compare their newest
 //! entries before one takes anything from the other in Raft's name, and again with each greeting; storage nodes send
 //! the newest mark they were told with each report.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
+use coffer_metadata_core::state::CORE_VERSION_SIGNED;
 use coffer_metadata_core::{TableError, Tables, query};
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
+
+use crate::storage::store::{TreeError, View};
 
 /// How an entry that somebody else has stands to this log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,17 +30,20 @@ pub(crate) enum Comparison {
 /// The newest entry of this log; none before the first.
 pub(crate) fn newest(tables: &impl Tables) -> Result<Option<pb::LogMark>, TableError> {
     let Some(sequence) = query::revision(tables)?.checked_sub(1) else { return Ok(None) };
-    let leaf = query::log_leaf(tables, sequence)?;
+    let leaf = if query::core_version(tables)? >= CORE_VERSION_SIGNED {
+        Some(query::log_root(tables)?)
+    } else {
+        query::log_leaf(tables, sequence)?
+    };
     Ok(leaf.map(|leaf| pb::LogMark { sequence, leaf: leaf.to_vec().into() }))
 }
 
 /// Looks for another process's entry in this log.
-pub(crate) fn compare(tables: &impl Tables, mark: &pb::LogMark) -> Result<Comparison, TableError> {
-    Ok(match query::log_leaf(tables, mark.sequence)? {
-        None => Comparison::Beyond,
-        Some(leaf) if leaf.as_slice() == mark.leaf.as_ref() => Comparison::Same,
-        Some(_) => Comparison::Other,
-    })
+pub(crate) fn compare(view: &View, mark: &pb::LogMark) -> Result<Comparison, TreeError> {
+    let Some(leaf) = query::log_leaf(view, mark.sequence)? else { return Ok(Comparison::Beyond) };
+    let is_same = leaf[..] == mark.leaf[..]
+        || view.head_at(mark.sequence + 1)?.is_some_and(|head| head.root[..] == mark.leaf[..]);
+    Ok(if is_same { Comparison::Same } else { Comparison::Other })
 }
 
 /// Which of the other members have this member's log, as of the last word of each since the start.

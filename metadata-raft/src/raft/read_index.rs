@@ -91,6 +91,16 @@ impl Reads {
     pub(crate) async fn view(&self) -> Result<Confirmed, ReadError> {
         let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
         self.confirm().await?;
+        self.placed().await
+    }
+
+    /// This member's own state, which may be behind, within the same limits.
+    pub(crate) async fn unconfirmed(&self) -> Result<Confirmed, ReadError> {
+        let _admitted = self.admitted.try_acquire().map_err(|_| ReadError::Busy)?;
+        self.placed().await
+    }
+
+    async fn placed(&self) -> Result<Confirmed, ReadError> {
         let place = Arc::clone(&self.places).acquire_owned().await;
         let place = place.map_err(|_| ReadError::Stopped)?;
         Ok(Confirmed { view: View::of(&self.store), place })

@@ -211,6 +211,7 @@ pub(crate) fn of_question(question: &Question) -> Act {
         Question::Object(Object::Entry(key)) => (LIST, Some(&key.directory)),
         Question::Object(_)
         | Question::Moment(_)
+        | Question::Endings { .. }
         | Question::Request(_)
         | Question::Shared { .. }
         | Question::Record { .. }

@@ -5,17 +5,21 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use coffer_metadata_core::query;
+use coffer_metadata_core::state::{CORE_VERSION_RETENTION, CORE_VERSION_SIGNED};
 use coffer_model::descriptor::Descriptor;
+use coffer_model::id::MemberId;
 use coffer_model::log::NodeReport;
+use coffer_proto::ask::RELAYS_HEADER;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_service::grpc::channel::Channel;
+use coffer_service::grpc::server::calling_process;
 use coffer_service::grpc::status::status;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::clock::unix_ms;
-use crate::cluster::group::latest_descriptor;
+use crate::cluster::group::{GATEWAY_ROLE, latest_descriptor};
 use crate::cluster::liveness::{Seat, process_status};
 use crate::cluster::nodes::Nodes;
 use crate::context::status::store_failed;
@@ -50,6 +54,10 @@ impl ClusterService for Cluster {
         &self,
         request: Request<pb::GetDescriptorRequest>,
     ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
+        let is_gateway = calling_process(&request).is_some_and(|it| it.role() == GATEWAY_ROLE);
+        if is_gateway && !request.metadata().contains_key(RELAYS_HEADER) {
+            self.context.old_gateways.note();
+        }
         // The latest where there is a majority; without one, what is known here.
         let view = match self.reads.view().await {
             Ok(confirmed) => confirmed.into_view().0,
@@ -99,7 +107,8 @@ impl ClusterService for Cluster {
             let in_layout = layouts.as_ref().map(|layouts| layouts.in_force().holders_all());
             let policy = query::policy(view).map_err(store_failed)?;
             let proofs = query::proofs(view).map_err(store_failed)?;
-            let now = Instant::now();
+            let (core_version, now) =
+                (query::core_version(view).map_err(store_failed)?, Instant::now());
             let node_status = |node: &coffer_model::descriptor::StorageNode| {
                 let report = logged.iter().find(|report| report.node == node.id);
                 let (reachable, condition) = nodes.condition(node.id, now);
@@ -139,13 +148,12 @@ impl ClusterService for Cluster {
                 log_root: query::log_root(view).map_err(store_failed)?.to_vec().into(),
                 layout_version: layouts.as_ref().map_or(0, |all| all.in_force().version()),
                 former_layouts: layouts.map_or(0, |all| number(all.former().len())),
-                core_version: query::core_version(view).map_err(store_failed)?,
+                core_version,
+                signs_answers: core_version >= CORE_VERSION_SIGNED,
                 descriptor_number: descriptor.number,
                 order_number: policy.order_number,
                 retention_ms: policy.retention_ms,
-                purge_hold_ms: (query::core_version(view).map_err(store_failed)?
-                    >= coffer_metadata_core::state::CORE_VERSION_RETENTION)
-                    .then_some(policy.hold_ms),
+                purge_hold_ms: (core_version >= CORE_VERSION_RETENTION).then_some(policy.hold_ms),
                 default_retention_rule: coffer_metadata_core::retention::default_rule(view)
                     .map_err(store_failed)?
                     .map(|rule| rule.to_string())
@@ -173,7 +181,14 @@ impl Cluster {
                 let matched = replication.get(&member.id.as_u64())?.as_ref()?;
                 Some(matched.index)
             });
+            let integrity = &self.context.integrity;
+            let state = if me { integrity.status() } else { integrity.status_of(member.id) };
+            let differing = state.differs_from.into_iter().map(MemberId::from_u64);
+            let differing = differing.filter(|other| descriptor.member_key(*other).is_some());
             pb::MemberStatus {
+                unchecked_seconds: state.unchecked_seconds,
+                state_differs_from: differing.map(|other| other.to_string()).collect(),
+                state_compared_ms: state.compared_ms,
                 id: member.id.to_string(),
                 address: member.address.clone(),
                 leader: me,

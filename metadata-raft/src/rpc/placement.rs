@@ -1,13 +1,12 @@
 //! What storage nodes ask about chunks: which ones they should hold, and which they may forget. And what
 //! they say: that they hold their share.
 
+use coffer_metadata_core::query;
 use coffer_metadata_core::state::Layouts;
-use coffer_metadata_core::{Table, Tables, query};
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::log::ChunkRow;
-use coffer_model::merkle::leaf_hash;
 use coffer_model::session::CertificateHash;
 use coffer_model::share::{RELEASE_CHUNKS_MAX, Release};
 use coffer_model::signing::{Domain, PublicKey, Signer};
@@ -16,7 +15,8 @@ use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
 use crate::cluster::group::Group;
-use crate::context::status::{invalid, store_failed};
+use crate::context::status::{invalid, store_failed, tree_failed};
+use crate::raft::divergence::{Comparison, compare};
 use crate::storage::store::View;
 
 /// The most rows in one answer.
@@ -120,7 +120,7 @@ pub(crate) fn release(
     }
     // What another log has named is not for this one to release, nor for a member that is behind.
     let chunks = match &message.mark {
-        Some(mark) if !has_entry(view, mark)? => Vec::new(),
+        Some(mark) if compare(view, mark).map_err(tree_failed)? != Comparison::Same => Vec::new(),
         _ => query::releasable(view, &layouts(view)?, node, &asked).map_err(store_failed)?,
     };
     let time = query::log_time(view).map_err(store_failed)?;
@@ -131,12 +131,6 @@ pub(crate) fn release(
         release: release.into(),
         signature: signature.as_bytes().to_vec().into(),
     })
-}
-
-/// Whether the log has this entry.
-fn has_entry(view: &View, mark: &pb::LogMark) -> Result<bool, Status> {
-    let entry = view.get(Table::Log, &mark.sequence.to_be_bytes()).map_err(store_failed)?;
-    Ok(entry.is_some_and(|entry| leaf_hash(&entry)[..] == mark.leaf[..]))
 }
 
 fn limit(asked: u32) -> usize {

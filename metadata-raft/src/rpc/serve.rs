@@ -7,7 +7,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use coffer_metadata_core::state::CORE_VERSION_MAX;
 use coffer_metadata_core::{Command, TableError, query};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::{ChunkId, InodeId, MemberId, NodeId};
@@ -33,10 +32,10 @@ use tonic::{Code, Request, Response, Status};
 pub(crate) use self::snapshots::Snapshots;
 use crate::audit::Events;
 use crate::cluster::clock::own_reading;
-use crate::cluster::group::{Process, ROLE};
+use crate::cluster::group::{GATEWAY_ROLE, Process, ROLE};
 use crate::cluster::liveness::Seat;
 use crate::cluster::nodes::{ADDRESS_BYTES_MAX, Condition, FAULT_BYTES_MAX, Nodes, Stale};
-use crate::context::status::{invalid, stopping, store_failed};
+use crate::context::status::{invalid, stopping, store_failed, tree_failed};
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::divergence::{Comparison, compare, newest};
 use crate::raft::proposer::Proposer;
@@ -55,8 +54,6 @@ use crate::storage::codec::{
 use crate::storage::store::View;
 use crate::tasks::voting::Candidacy;
 
-/// The role of gateways in their certificates.
-const GATEWAY: &str = "gateway";
 /// A storage node's report is a good deal shorter than this.
 const REPORT_BYTES_MAX: usize = 1024;
 
@@ -251,7 +248,7 @@ impl MemberService for Internal {
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
             let other_log = match &mark {
-                Some(mark) => compare(view, mark).map_err(store_failed)? != Comparison::Same,
+                Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,
                 None => false,
             };
             Ok((query::nodes(view).map_err(store_failed)?, other_log))
@@ -375,7 +372,8 @@ impl MemberService for Internal {
         request: Request<pb::GetCoreVersionRequest>,
     ) -> Result<Response<pb::GetCoreVersionResponse>, Status> {
         self.context.member(&request)?;
-        Ok(Response::new(pb::GetCoreVersionResponse { version_max: CORE_VERSION_MAX }))
+        let version_max = self.context.core_version_max(self.reads.local()).await?;
+        Ok(Response::new(pb::GetCoreVersionResponse { version_max }))
     }
 
     async fn get_guesses(
@@ -391,7 +389,7 @@ impl MemberService for Internal {
         request: Request<pb::AppendEventsRequest>,
     ) -> Result<Response<pb::AppendEventsResponse>, Status> {
         let peer = calling_process(&request).cloned();
-        let is_gateway = peer.as_ref().is_some_and(|peer| peer.role() == GATEWAY);
+        let is_gateway = peer.as_ref().is_some_and(|peer| peer.role() == GATEWAY_ROLE);
         // Gateways come and go, so the descriptor does not name them: a certificate of the authority is enough.
         let caller = if is_gateway { None } else { Some(self.context.process(&request)?) };
         let is_member = matches!(caller, Some(Process::Member(_)));

@@ -16,7 +16,7 @@ use coffer_metadata_core::{Command, CoreError, Overlay, Prepared, Reply, apply};
 use coffer_metadata_core::{Table, Tables};
 use coffer_model::bundle::submission_hash;
 use coffer_model::hash::Hash;
-use coffer_model::id::ClusterId;
+use coffer_model::id::{ClusterId, MemberId};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use rocksdb::WriteBatch;
@@ -24,7 +24,9 @@ use rocksdb::WriteBatch;
 #[cfg(test)]
 use crate::member::simulation::{self, Flaw, flawed, forget_tombstones};
 use crate::storage::codec::{decode_log_id, decode_membership, encode_log_id, encode_membership};
+use crate::storage::integrity::Integrity;
 use crate::storage::log::{blocking, read_error, write_error};
+use crate::storage::recent::Recent;
 use crate::storage::snapshot::SnapshotData;
 use crate::storage::store::{Meta, Store, StoreError, Sync, View};
 use crate::storage::types::{
@@ -98,11 +100,22 @@ pub(crate) struct Machine {
     cluster: ClusterId,
     prepared: Arc<PreparedCache>,
     current: CurrentSnapshot,
+    recent: Arc<Recent>,
+    integrity: Arc<Integrity>,
 }
 
 impl Machine {
-    pub(crate) fn new(store: Arc<Store>, cluster: ClusterId, prepared: Arc<PreparedCache>) -> Self {
-        Self { store, cluster, prepared, current: CurrentSnapshot::default() }
+    pub(crate) fn new(store: Arc<Store>, cluster: ClusterId, integrity: Arc<Integrity>) -> Self {
+        let (prepared, current, recent) = Default::default();
+        Self { store, cluster, prepared, current, recent, integrity }
+    }
+
+    pub(crate) fn prepared(&self) -> Arc<PreparedCache> {
+        Arc::clone(&self.prepared)
+    }
+
+    pub(crate) fn recent(&self) -> Arc<Recent> {
+        Arc::clone(&self.recent)
     }
 }
 
@@ -143,22 +156,25 @@ impl CurrentSnapshot {
     }
 }
 
-/// Applies entries to the store. One entry may hold many commands; all entries go in one write.
+fn keep_view(store: &Arc<Store>, recent: &Recent) -> Result<(), StorageError> {
+    let unread = |error| StorageIOError::read_state_machine(AnyError::new(&error)).into();
+    recent.keep(store).map_err(unread)
+}
+
+/// Applies entries to the store. One entry may hold many commands. Each is a write of its own, so that all members have a view
+/// of the same revisions.
 fn apply_entries(
-    store: &Store,
+    store: &Arc<Store>,
     cluster: &ClusterId,
     cache: &PreparedCache,
+    recent: &Recent,
     entries: Vec<Entry>,
 ) -> Result<Vec<Replies>, StorageError> {
-    let mut batch = WriteBatch::default();
     let mut commands: Vec<Command> = Vec::new();
-    // How many of the commands belong to each entry.
-    let mut counts = Vec::with_capacity(entries.len());
-    let mut last = None;
-    for entry in entries {
-        let Entry { log_id, payload } = entry;
-        last = Some(log_id);
-        let before = commands.len();
+    // Each entry, with the number of its commands.
+    let mut steps = Vec::with_capacity(entries.len());
+    for Entry { log_id, payload } in entries {
+        let (mut batch, before) = (WriteBatch::default(), commands.len());
         match payload {
             EntryPayload::Blank => {}
             EntryPayload::Normal(proposal) => match proposal.commands() {
@@ -173,37 +189,49 @@ fn apply_entries(
                 store.put_meta(&mut batch, Meta::Membership, &encode_membership(&stored));
             }
         }
-        counts.push(commands.len() - before);
+        steps.push((log_id, batch, commands.len() - before));
     }
-    let Some(last) = last else { return Ok(Vec::new()) };
+    let mut prepared = prepare(cluster, cache, commands).into_iter();
+    let mut replies = Vec::with_capacity(steps.len());
+    for (log_id, batch, count) in steps {
+        replies.push(apply_entry(store, log_id, batch, prepared.by_ref().take(count))?);
+        keep_view(store, recent)?;
+        store.note_applied(log_id.index);
+    }
+    #[cfg(test)]
+    simulation::applied(&**store);
+    Ok(replies)
+}
 
-    let prepared = prepare(cluster, cache, commands);
+fn apply_entry(
+    store: &Store,
+    log_id: LogId,
+    mut batch: WriteBatch,
+    commands: impl Iterator<Item = Prepared>,
+) -> Result<Replies, StorageError> {
     let mut tables = Overlay::new(store);
-    let mut replies: VecDeque<Reply> = VecDeque::with_capacity(prepared.len());
-    for command in &prepared {
+    let mut replies: Vec<Reply> = Vec::new();
+    for command in commands {
         #[cfg(test)]
         forget_repeats(&mut tables);
         #[cfg(test)]
-        forget_tombstones(&mut tables, command);
-        let reply = apply(&mut tables, command).map_err(|error| {
+        forget_tombstones(&mut tables, &command);
+        let reply = apply(&mut tables, &command).map_err(|error| {
             // The store is well where it is the program that is too old.
             if matches!(error, CoreError::LaterVersion { .. }) {
                 store.outdated.get_or_init(|| error.to_string());
             } else {
                 store.poison().set(error.to_string());
             }
-            StorageError::from(StorageIOError::apply(last, AnyError::new(&error)))
+            StorageError::from(StorageIOError::apply(log_id, AnyError::new(&error)))
         })?;
-        replies.push_back(reply);
+        replies.push(reply);
     }
     store.put_changes(&mut batch, tables.into_changes());
-    store.put_meta(&mut batch, Meta::Applied, &encode_log_id(Some(&last)));
-    // One write, which is not synced: after a power failure the entries are applied again from the log.
+    store.put_meta(&mut batch, Meta::Applied, &encode_log_id(Some(&log_id)));
+    // The write is not synced: after a power failure the entry is applied again from the log.
     store.write(batch, Sync::Later).map_err(write_error)?;
-    #[cfg(test)]
-    simulation::applied(store);
-    store.note_applied(last.index);
-    Ok(counts.into_iter().map(|count| Replies(replies.drain(..count).collect())).collect())
+    Ok(Replies(replies))
 }
 
 /// The flaw of a state machine that forgets what it has answered.
@@ -260,8 +288,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        let store = Arc::clone(&self.store);
+        let (store, recent) = (Arc::clone(&self.store), self.recent());
         blocking(move || {
+            keep_view(&store, &recent)?;
             let applied = store.meta(Meta::Applied, decode_log_id).map_err(read_error)?.flatten();
             let membership = store.meta(Meta::Membership, decode_membership).map_err(read_error)?;
             Ok((applied, membership.unwrap_or_default()))
@@ -276,8 +305,8 @@ impl RaftStateMachine<TypeConfig> for Machine {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let (store, cluster) = (Arc::clone(&self.store), self.cluster);
-        let prepared = Arc::clone(&self.prepared);
-        blocking(move || apply_entries(&store, &cluster, &prepared, entries)).await
+        let (prepared, recent) = (self.prepared(), self.recent());
+        blocking(move || apply_entries(&store, &cluster, &prepared, &recent, entries)).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
@@ -305,8 +334,19 @@ impl RaftStateMachine<TypeConfig> for Machine {
             }
         };
         let (store, current) = (Arc::clone(&self.store), self.current.clone());
+        let (recent, integrity) = (self.recent(), Arc::clone(&self.integrity));
         let installed = blocking(move || {
-            Ok(received.swap_in().and_then(|_turn| {
+            let header = received.header();
+            let sender = MemberId::from_u64(header.vote.leader_id.node_id);
+            let is_first = store.applied_index().is_none()
+                && header.membership.membership().voter_ids().count() == 1;
+            let swapped = integrity.install(sender, is_first, || {
+                let turn = received.swap_in();
+                recent.clear();
+                keep_view(&store, &recent).map(|()| turn)
+            });
+            let unmarked = |error| StorageIOError::write_snapshot(None, AnyError::new(&error));
+            Ok(swapped.map_err(unmarked)??.and_then(|_turn| {
                 // What was replaced is still there, for views that were taken of it.
                 store.drop_other_rows()?;
                 current.renew(&store)

@@ -22,6 +22,7 @@ mod failure;
 mod first_keys;
 mod mark;
 mod options;
+mod tree;
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -49,6 +50,7 @@ pub use self::failure::StoreError;
 use self::first_keys::FirstKeys;
 use self::mark::DurableMark;
 use self::options::{block_cache, column_options, database_options, has_large_values};
+pub(crate) use self::tree::{INDEX_STEP, TreeError};
 use crate::storage::codec::{
     decode_generation, decode_log_id, encode_flag, encode_generation, encode_log_id,
     encode_membership,
@@ -137,6 +139,7 @@ pub(crate) struct Store {
     /// How many states of other members have taken the place of this one's.
     installed: watch::Sender<u64>,
     first_keys: FirstKeys,
+    tree_nodes: tree::NodeCache,
     /// How long synced writes take, once somebody wants to know.
     syncs: OnceLock<Histogram>,
     poison: Poison,
@@ -261,6 +264,7 @@ impl Store {
             applied: watch::Sender::new(None),
             installed: watch::Sender::new(0),
             first_keys: FirstKeys::default(),
+            tree_nodes: tree::node_cache(),
             syncs: OnceLock::new(),
             poison: Poison::default(),
             outdated: OnceLock::new(),
@@ -755,6 +759,7 @@ impl Staging {
             store.write(batch, Sync::Now)?;
             *columns = next;
             store.first_keys.forget();
+            store.tree_nodes.clear();
         }
         store.note_applied(last.index);
         store.installed.send_modify(|installed| *installed += 1);

@@ -114,6 +114,10 @@ impl Duties {
 
     /// Raises the version of the state machine, if every member understands it; says whether it is in force.
     pub(crate) async fn raise(&self, version: u32) -> bool {
+        if !self.context.core_version_max(self.reads.local()).await.is_ok_and(|max| max >= version)
+        {
+            return false;
+        }
         for member in self.context.group.others() {
             let Some(channel) = self.context.channels.calls(member.id) else { return false };
             let mut client = MemberServiceClient::new(channel);

@@ -20,9 +20,10 @@ use tonic::{Code, Status};
 use crate::cluster::disk_space::Volume;
 use crate::cluster::liveness::Seat;
 use crate::context::MemberContext;
-use crate::context::status::{stopping, store_failed};
+use crate::context::status::{stopping, store_failed, tree_failed};
 use crate::raft::divergence::{Comparison, compare, newest};
 use crate::raft::read_index::Reads;
+use crate::storage::store::TreeError;
 use crate::threads::blocking;
 
 /// How often each member greets all others.
@@ -151,6 +152,7 @@ impl Greeter {
         };
         self.context.heard.note(Seat::Member(member), Instant::now());
         self.context.channels.note_greeted(member, !answer.votes_later);
+        self.context.integrity.note_status_of(member, answer.state.clone().unwrap_or_default());
         if let Some(is_same) = self.is_same(mark.as_ref(), &answer).await {
             self.note(member, is_same);
         }
@@ -208,6 +210,7 @@ impl Greeter {
             stage: self.context.stage().into(),
             unreached: self.context.channels.is_unreached(member),
             votes_later: !self.context.voting.is_voter(),
+            state: Some(self.context.integrity.status()),
             ..pb::GreetResponse::default()
         };
         let compared = match request.mark {
@@ -281,6 +284,10 @@ impl Greeter {
     async fn compare(&self, mark: pb::LogMark) -> Result<Comparison, Status> {
         let view = self.reads.local();
         let compared = blocking(move || compare(&view, &mark)).await;
-        compared.map_err(|_| stopping())?.map_err(store_failed)
+        match compared.map_err(|_| stopping())? {
+            // This member has just received the log, and must keep replicating while it indexes it.
+            Err(TreeError::NotIndexed) => Ok(Comparison::Same),
+            compared => compared.map_err(tree_failed),
+        }
     }
 }

@@ -45,7 +45,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     ("Cluster status", &["status", "doctor", "df", "repair", "scrub", "version"]),
-    ("Security", &["audit", "alerts", "detect", "assess"]),
+    ("Security", &["verify", "proof", "audit", "alerts", "detect", "assess"]),
     (
         "Administration",
         &["cluster", "user", "node", "member", "layout", "admin", "volume", "smoke-test"],

@@ -1,6 +1,8 @@
-//! Commands for the audit log and attack detection.
+//! Commands for the audit log, attack detection and verification.
 
 pub(crate) mod alerts;
 pub(crate) mod assess;
 pub(crate) mod audit;
 pub(crate) mod detect;
+pub(crate) mod proof;
+pub(crate) mod verify;

@@ -73,8 +73,11 @@ pub(crate) fn json(number: u8, message: &str) -> Value {
 
 /// Anything that is no error of the engine, and none of this machine, is 1.
 pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
-    if let Some(Unverified) = error.downcast_ref() {
+    if error.is::<Unverified>() || error.is::<Violated>() {
         return UNVERIFIED;
+    }
+    if error.is::<Incomplete>() {
+        return 9;
     }
     if let Some(Partial) = error.downcast_ref() {
         return 14;
@@ -111,6 +114,19 @@ pub(crate) struct Partial;
 #[derive(Debug, thiserror::Error)]
 #[error("the result is incomplete: the items named above failed verification")]
 struct Unverified;
+
+/// `verify` found entries that a server has hidden or rolled back; each was named already.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "servers have removed, rolled back or altered the entries marked above; contact your administrator. To accept the \
+     current state, run `coffer proof dismiss`"
+)]
+pub(crate) struct Violated;
+
+/// `verify` found nothing wrong, but could not confirm everything.
+#[derive(Debug, thiserror::Error)]
+#[error("verification is incomplete: {0}")]
+pub(crate) struct Incomplete(pub(crate) String);
 
 /// `doctor` found something.
 #[derive(Debug, thiserror::Error)]

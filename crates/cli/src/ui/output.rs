@@ -68,6 +68,16 @@ pub(crate) fn take_suspicions() -> BTreeSet<Suspicion> {
     std::mem::take(&mut SUSPICIONS.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
+/// Prints a warning about verification.
+pub(crate) fn warn(warning: &coffer_client::Warning) {
+    let message = format!("warning: {}", text::one_line(&warning.to_string()));
+    if is_for_programs() {
+        json_remark(&json!({ "note": warning.name(), "message": message }));
+    } else {
+        remark(&message);
+    }
+}
+
 /// Warns that the command replaced readable files with encrypted ones, and says how to undo that.
 pub(crate) fn warn_of_ransomware(warning: &RansomwareWarning) {
     let RansomwareWarning { files, revision, directories } = warning;

@@ -3,20 +3,19 @@
 use std::collections::BTreeSet;
 
 use coffer_crypto::keyring::{KeyringOwner, PINS_MAX, Pin};
-use coffer_model::bundle::Author;
 use coffer_model::hash::payload_hash;
 use coffer_model::name::UserName;
 use coffer_model::object::UserLeaf;
 use coffer_model::op::{Change, Op};
 
 use super::{Account, Engine};
-use crate::metadata::commit::{PlannedOp, Signing, submit};
+use crate::metadata::commit::PlannedOp;
 use crate::metadata::known_keys::People;
 use crate::types::error::ClientError;
 
 impl Engine {
-    /// Writes into the keyring whom the user has met on this machine since the last login. Where that fails, the next login does
-    /// it.
+    /// Writes into the keyring whom the user has met on this machine since the last login, and that the cluster signs its
+    /// answers. Where that fails, the next login does it.
     pub(super) async fn keep_pins(&self, name: &UserName, account: &mut Account) {
         if let Err(error) = self.write_pins(name, account).await {
             tracing::debug!(%error, "the keyring does not know yet whom the user has met");
@@ -29,8 +28,13 @@ impl Engine {
         let own = (name, user.principal, user.identity);
         let people = People::load(Some(dir.join("people")), own, &account.opened.keyring.pins)?;
         let pins = joined(&account.opened.keyring.pins, people.pins(), name);
-        if pins == account.opened.keyring.pins {
+        let needs_mark = !account.sealed.requires_signed_answers()
+            && self.signed_answers_mark(name).await?.is_some();
+        if pins == account.opened.keyring.pins && !needs_mark {
             return Ok(());
+        }
+        if needs_mark {
+            account.sealed.require_signed_answers();
         }
         account.opened.keyring.pins = pins;
         let owner = KeyringOwner { cluster, principal: user.principal };
@@ -42,19 +46,9 @@ impl Engine {
         };
         let change = Change { key: name.clone(), expected: Some(account.user.hash), leaf };
         let op = PlannedOp::new(Op::UpdateUser { user: change }, vec![keyring]);
-        let by = Signing {
-            transport: self.transport.as_ref(),
-            session: None,
-            cluster,
-            principal: user.principal,
-            author: Author::Identity,
-            clock: &account.clock,
-        };
-        let submitted = submit(&by, &account.opened.keyring.identity, &[op]).await?;
-        match submitted.outcomes.into_iter().next() {
-            Some(Err(rejection)) => Err(ClientError::rejected(rejection, name.as_str())),
-            _ => Ok(()),
-        }
+        let signer = (name, user.principal, &account.opened.keyring.identity);
+        let outcome = self.submit_as(signer, &account.clock, &[op], None).await?;
+        outcome.map(drop).map_err(|rejection| ClientError::rejected(rejection, name.as_str()))
     }
 }
 

@@ -6,7 +6,6 @@ use coffer_crypto::keyring::{
 };
 use coffer_crypto::session::SessionSecrets;
 use coffer_crypto::sign::SessionKey;
-use coffer_model::bundle::Author;
 use coffer_model::hash::payload_hash;
 use coffer_model::id::InodeId;
 use coffer_model::name::UserName;
@@ -15,7 +14,8 @@ use coffer_model::op::{Change, Op, renewal_bytes};
 use coffer_model::signing::{Domain, Signer};
 
 use super::{Account, Engine, Registered, Whose, parse_password};
-use crate::metadata::commit::{PlannedOp, Signing, Submitted, submit};
+use crate::metadata::commit::PlannedOp;
+use crate::metadata::verify::Need;
 use crate::session::state::SessionState;
 use crate::types::error::ClientError;
 
@@ -98,7 +98,7 @@ impl Engine {
         let (login_record, export_key, _) = self.new_login(name, new).await?;
         // Only to ask for the home's record; it ends with all the others.
         let session = SessionKey::generate();
-        let certificate = self.open_session(&user.leaf, &opened, &session, &clock).await?;
+        let certificate = self.open_session((name, &user.leaf), &opened, &session, &clock).await?;
         let UserLeaf { principal, home, identity, .. } = user.leaf;
         let hpke = HpkeSecret::generate();
         let secrets = SessionSecrets { key: session, hpke, pins: Vec::new(), former: Vec::new() };
@@ -108,26 +108,17 @@ impl Engine {
         let keys = NewKeys::generate(&state, &opened.keyring)?;
         let owner = KeyringOwner { cluster: self.pinned.cluster, principal };
         let (key, recovery_code) = (KeyringKey::generate(), RecoveryCode::generate());
-        let wraps = vec![
+        let wraps = [
             key.wrap_for_password(&owner, &export_key),
             key.wrap_for_recovery(&owner, &recovery_code),
         ];
+        let wraps = wraps.into_iter().chain(self.signed_answers_mark(name).await?).collect();
         let epoch = user.leaf.keyring_epoch + 1;
         let sealed = SealedKeyring::seal(&owner, epoch, &key, &keys.keyring, wraps)?.encode();
         let (_, op) = keys.record(&state, (&user.leaf, user.hash), sealed, login_record);
-        let by = Signing {
-            transport: self.transport.as_ref(),
-            session: None,
-            cluster: self.pinned.cluster,
-            principal,
-            author: Author::Identity,
-            clock: &clock,
-        };
-        let Submitted { mut outcomes, .. } = submit(&by, &opened.keyring.identity, &[op]).await?;
-        match outcomes.pop() {
-            Some(Ok(_)) => Ok(Registered { recovery_code }),
-            Some(Err(rejection)) => Err(ClientError::rejected(rejection, name.as_str())),
-            None => Err(ClientError::Stopped),
-        }
+        let signer = (name, principal, &opened.keyring.identity);
+        let outcome = self.submit_as(signer, &clock, &[op], Some(Need::Confirmation)).await?;
+        outcome.map_err(|rejection| ClientError::rejected(rejection, name.as_str()))?;
+        Ok(Registered { recovery_code })
     }
 }

@@ -396,11 +396,11 @@ async fn verify_receipts(
         ));
     }
     let answer: Arc<Vec<_>> = Arc::new(asked.into_iter().zip(stored).collect());
-    let known = connection.descriptor.get().number;
+    let known = connection.descriptors().get().number;
     let verified = verify_receipts_once(connection, Arc::clone(&answer), sent).await?;
     let is_doubtful =
         |verified: &Result<_, ClientError>| matches!(verified, Err(ClientError::Tampered { .. }));
-    if verified.iter().any(is_doubtful) && connection.knows_later(known).await? {
+    if verified.iter().any(is_doubtful) && connection.descriptors().knows_later(known).await? {
         return verify_receipts_once(connection, answer, sent).await;
     }
     Ok(verified)
@@ -412,7 +412,7 @@ async fn verify_receipts_once(
     answer: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
     sent: bool,
 ) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
-    let (descriptor, cluster) = (connection.descriptor.get(), connection.cluster);
+    let (descriptor, cluster) = (connection.descriptors().get(), connection.cluster);
     let verified = tokio::task::spawn_blocking(move || {
         let verify = |((id, length), stored): &((ChunkId, u32), pb::Stored)| {
             if stored.receipts.is_empty() && !sent {

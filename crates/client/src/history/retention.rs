@@ -203,9 +203,8 @@ impl Session {
         let hold_ms = self.purge_hold_ms().await?;
         let connection = self.connection();
         let by = Signing {
-            transport: connection.transport.as_ref(),
+            members: &connection.members,
             session: None,
-            cluster: connection.cluster,
             principal: connection.principal,
             author: Author::Identity,
             clock: &connection.clock,

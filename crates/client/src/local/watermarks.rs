@@ -6,7 +6,7 @@
 //!
 //! A revision counts if a member has signed it. Otherwise one lying gateway could name a revision that the cluster never
 //! comes to, and every honest answer after that would seem to be too old. Only where members have never signed one, being
-//! of a former release, answers are believed.
+//! of a former release, answers are believed. Once whole answers are signed, they take the place of positions.
 //!
 //! ```text
 //! seen     = borsh { format: u8 = 1, revision: u64, heads: Vec<{ inode: [u8; 16], version: u64, revision: u64 }> }
@@ -53,6 +53,10 @@ struct Marks {
     revision: u64,
     /// Who has signed the revision.
     position: Option<Position>,
+    /// Whether revisions come from signed answers.
+    is_signed: bool,
+    /// Marks above this revision were disproved, and must not come back from the file.
+    disproved_above: Option<u64>,
     heads: HashMap<InodeId, Head>,
     touches: u64,
     changed: bool,
@@ -71,6 +75,8 @@ impl Marks {
         let mut marks = Self {
             revision: position.as_ref().map_or(0, |position| position.revision),
             position,
+            is_signed: false,
+            disproved_above: None,
             heads: HashMap::new(),
             touches: 0,
             changed: false,
@@ -100,12 +106,21 @@ impl Marks {
 
     /// Takes a signed revision.
     fn believe(&mut self, position: Position) {
+        if self.is_signed {
+            return self.raise(position.revision);
+        }
         let known = self.position.as_ref().map(|position| position.revision);
         if known.is_none_or(|known| position.revision > known) {
             self.changed = true;
             self.revision = position.revision;
             self.position = Some(position);
         }
+    }
+
+    fn set_back(&mut self, revision: u64) {
+        self.revision = self.revision.min(revision);
+        self.heads.retain(|_, head| head.revision <= revision);
+        (self.position, self.is_signed, self.changed) = (None, true, true);
     }
 
     fn note(&mut self, inode: InodeId, version: u64, revision: u64) {
@@ -151,6 +166,20 @@ impl Seen {
     /// The highest revision so far.
     pub(crate) fn revision(&self) -> u64 {
         self.lock().revision
+    }
+
+    /// Takes the revision of a signed answer.
+    pub(crate) fn admit_signed(&self, revision: u64) {
+        let mut marks = self.lock();
+        (marks.position, marks.is_signed) = (None, true);
+        marks.raise(revision);
+    }
+
+    /// Forgets everything that was seen after `revision`.
+    pub(crate) fn set_back(&self, revision: u64) {
+        let mut marks = self.lock();
+        marks.set_back(revision);
+        marks.disproved_above = Some(revision);
     }
 
     /// Checks the revision of an answer to a question that asked for at least `at_least`. `position` is a member's word on
@@ -263,6 +292,9 @@ impl Seen {
         if let Some(others) = others {
             marks.merge(others);
         }
+        if let Some(revision) = marks.disproved_above {
+            marks.set_back(revision);
+        }
         marks.changed = changed;
         Ok(())
     }
@@ -277,12 +309,16 @@ impl Seen {
         let lock = open_lock(&lock_path)?;
         lock.lock().map_err(|error| ClientError::local("lock", &lock_path, error))?;
         self.merge_from(path)?;
-        let (stored, position) = {
+        let (stored, position, is_signed) = {
             let mut marks = self.lock();
-            marks.changed = false;
+            (marks.changed, marks.disproved_above) = (false, None);
             marks.saved = Instant::now();
-            (marks.stored(), marks.position.clone())
+            (marks.stored(), marks.position.clone(), marks.is_signed)
         };
+        if is_signed {
+            // Usually there is none. One that stays only lowers the revision of the next process.
+            let _ = std::fs::remove_file(position_path(path));
+        }
         let position = position.map(|position| (position_path(path), encode(&(FORMAT, position))));
         let files = [(path.clone(), encode(&stored))].into_iter().chain(position);
         for (path, bytes) in files {
@@ -323,7 +359,10 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, ClientError> {
 }
 
 /// Marks that cannot be read protect against nothing; whoever removes them should know.
-fn damaged(path: &Path, why: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> ClientError {
+pub(super) fn damaged(
+    path: &Path,
+    why: impl Into<Box<dyn std::error::Error + Send + Sync>>,
+) -> ClientError {
     let error = std::io::Error::new(std::io::ErrorKind::InvalidData, why);
     ClientError::local(
         "parse (delete the file to continue without its rollback protection)",

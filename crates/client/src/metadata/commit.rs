@@ -8,6 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coffer_crypto::random::request_id;
 use coffer_model::SUITE;
+use coffer_model::answer::Logged;
 use coffer_model::bundle::{
     Author, BUNDLE_OPS_MAX, BundleRejection, Header, OpSlots, Outcomes, Payloads, Submission,
     VAULTS_RELIED_MAX,
@@ -26,8 +27,8 @@ use crate::types::clock::{self, LogClock};
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::util::batch::{Batcher, Limits, Pending, Weight};
 
-use crate::metadata::verify::Vault;
-use crate::transport::{Credentials, Transport};
+use crate::metadata::verify::{Members, Need, Vault};
+use crate::transport::Credentials;
 
 /// Bundles with their payloads stay below this; the limit of a submission is four times as much.
 const BUNDLE_BYTES_MAX: usize = 1 << 20;
@@ -48,12 +49,14 @@ pub(crate) struct PlannedOp {
     request: Option<RequestId>,
     blobs: Vec<Vec<u8>>,
     slots: Vec<(u64, Slot)>,
+    /// Whether it encrypts a key to somebody who had no access.
+    is_grant: bool,
 }
 
 impl PlannedOp {
     /// An op outside of trees.
     pub(crate) fn new(op: Op, blobs: Vec<Vec<u8>>) -> Self {
-        Self { op, vaults: Vec::new(), request: None, blobs, slots: Vec::new() }
+        Self { op, vaults: Vec::new(), request: None, blobs, slots: Vec::new(), is_grant: false }
     }
 
     /// An op on what lies in a vault.
@@ -75,6 +78,18 @@ impl PlannedOp {
     /// The same op with the slots that it changes.
     pub(crate) fn with_slots(self, slots: Vec<(u64, Slot)>) -> Self {
         Self { slots, ..self }
+    }
+
+    /// The same op, which is sent only if a second member confirms the answers that it relies on.
+    pub(crate) fn granting(self, is_grant: bool) -> Self {
+        Self { is_grant, ..self }
+    }
+
+    /// What an op that handles the keys of a share needs before it is sent.
+    fn need(&self) -> Option<Need> {
+        let handles_keys =
+            matches!(self.op, Op::Share { .. } | Op::Rekey { .. } | Op::Revoke { .. });
+        handles_keys.then_some(if self.is_grant { Need::Confirmation } else { Need::Warn })
     }
 
     /// The same op in a request with this id, which is applied once however often it is sent.
@@ -148,6 +163,7 @@ pub(crate) type OpOutcome = Result<Outcome, Rejection>;
 
 /// Gathers ops into bundles.
 pub(crate) struct Changes {
+    connection: Arc<Connection>,
     batcher: Batcher<Vec<PlannedOp>, Vec<OpOutcome>>,
 }
 
@@ -171,11 +187,12 @@ impl Changes {
             eager_bytes: 0,
             calls_max: 1,
         };
+        let shared = Arc::clone(&connection);
         let batcher = Batcher::start(limits, move |_, items: Vec<Vec<PlannedOp>>| {
-            let connection = Arc::clone(&connection);
+            let connection = Arc::clone(&shared);
             async move { submit_all(&connection, items).await }
         });
-        Self { batcher }
+        Self { connection, batcher }
     }
 
     /// Hands in one op. What is handed in later is applied later.
@@ -195,8 +212,14 @@ impl Changes {
         &self,
         ops: Vec<PlannedOp>,
     ) -> Result<Vec<OpOutcome>, ClientError> {
-        let bytes = ops.iter().map(PlannedOp::bytes).sum();
-        self.batcher.answer(Weight { group: Bytes::new(), bytes }, ops).await
+        let weight = Weight { group: Bytes::new(), bytes: ops.iter().map(PlannedOp::bytes).sum() };
+        let Some(need) = ops.iter().filter_map(PlannedOp::need).max() else {
+            return self.batcher.answer(weight, ops).await;
+        };
+        self.connection.confirm(need).await?;
+        let outcomes = self.batcher.answer(weight, ops).await?;
+        self.connection.confirm(Need::Warn).await?;
+        Ok(outcomes)
     }
 }
 
@@ -207,9 +230,8 @@ async fn submit_all(
 ) -> Result<Vec<Result<Vec<OpOutcome>, ClientError>>, ClientError> {
     let login = connection.login();
     let by = Signing {
-        transport: connection.transport.as_ref(),
+        members: &connection.members,
         session: Some(&login.credentials),
-        cluster: connection.cluster,
         principal: connection.principal,
         author: Author::Session(login.credentials.certificate()),
         clock: &connection.clock,
@@ -362,9 +384,8 @@ fn vaults<'a>(ops: impl IntoIterator<Item = &'a PlannedOp>) -> BTreeSet<LeafHash
 
 /// Who signs, and what it takes to submit.
 pub(crate) struct Signing<'a> {
-    pub(crate) transport: &'a dyn Transport,
+    pub(crate) members: &'a Members,
     pub(crate) session: Option<&'a Credentials>,
-    pub(crate) cluster: ClusterId,
     pub(crate) principal: PrincipalId,
     pub(crate) author: Author,
     pub(crate) clock: &'a LogClock,
@@ -388,10 +409,24 @@ pub(crate) async fn submit(
     let request = planned.iter().find_map(|op| op.request).unwrap_or_else(request_id);
     let vaults: Vec<_> = vaults(planned).into_iter().collect();
     let (ops, mut payloads) = unpack(planned);
-    let mut last = None;
+    let (cluster, mut last) = (by.members.cluster(), None);
+    let settled = |response: &pb::SubmitResponse| {
+        let outcomes: Outcomes = decode("outcomes", &response.outcomes)?;
+        if outcomes.len() != ops.len() {
+            let what = "the number of results does not match the number of operations";
+            return Err(ClientError::tampered(what));
+        }
+        let logged = Logged::new(response.revision, by.principal, request, &outcomes);
+        let settled = ops.iter().zip(outcomes).map(|(op, outcome)| settle(&cluster, op, outcome));
+        Ok((settled.collect::<Vec<_>>(), logged))
+    };
+    let logged = |response: &pb::SubmitResponse| {
+        settled(response)
+            .map(|(outcomes, logged)| outcomes.iter().any(Result::is_ok).then_some(logged))
+    };
     for _ in 0..TIME_ATTEMPTS {
         let header = Header {
-            cluster: by.cluster,
+            cluster,
             suite: SUITE,
             principal: by.principal,
             author: by.author,
@@ -405,18 +440,11 @@ pub(crate) async fn submit(
         let submission = Submission { bundle: header.sign(&ops, key), payloads };
         let message = pb::SubmitRequest { submission: encode(&submission).into() };
         payloads = submission.payloads;
-        let status = match by.transport.submit(by.session, message).await {
+        let status = match by.members.submit(by.session, message, logged).await? {
             Ok(response) => {
-                let outcomes: Outcomes = decode("outcomes", &response.outcomes)?;
-                if outcomes.len() != ops.len() {
-                    return Err(ClientError::tampered(
-                        "the number of results does not match the number of operations",
-                    ));
-                }
-                let settled = ops.iter().zip(outcomes);
-                let settled = settled.map(|(op, outcome)| settle(&by.cluster, op, outcome));
+                let (outcomes, _) = settled(&response)?;
                 let pb::SubmitResponse { revision, position, .. } = response;
-                return Ok(Submitted { outcomes: settled.collect(), revision, position });
+                return Ok(Submitted { outcomes, revision, position });
             }
             Err(status) => status,
         };

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
 use coffer_crypto::hpke::HpkeSecret;
-use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::decode;
 use coffer_model::id::{ClusterId, PrincipalId};
 use coffer_model::position::Position;
@@ -13,8 +12,8 @@ use coffer_model::session::SignedCertificate;
 
 use crate::local::watermarks::Seen;
 use crate::metadata::known_keys::People;
-use crate::metadata::verify::{Vault, Verifier};
-use crate::transport::{Credentials, Transport, pinning};
+use crate::metadata::verify::{Descriptors, Members, Need, Vault, Verifier};
+use crate::transport::{Credentials, Transport};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
 
@@ -22,7 +21,7 @@ use crate::types::error::ClientError;
 pub(crate) struct Connection {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) cluster: ClusterId,
-    pub(crate) descriptor: LiveDescriptor,
+    pub(crate) members: Members,
     pub(crate) principal: PrincipalId,
     pub(crate) login: RwLock<Arc<Login>>,
     /// Opens what is sealed to the user.
@@ -30,7 +29,7 @@ pub(crate) struct Connection {
     /// Open what was sealed to the user before the keys were renewed.
     pub(crate) former_hpke: Vec<HpkeSecret>,
     pub(crate) clock: LogClock,
-    pub(crate) seen: Seen,
+    pub(crate) seen: Arc<Seen>,
     pub(crate) verifier: Verifier,
     pub(crate) people: People,
     /// Held by whoever asks for identities.
@@ -62,11 +61,11 @@ impl Connection {
             return self.seen.check_revision(revision, at_least, None);
         }
         let position: Position = decode("position", position)?;
-        let known = self.descriptor.get();
+        let known = self.descriptors().get();
         if known.member_key(position.member).is_none() {
-            self.knows_later(known.number).await?;
+            self.descriptors().knows_later(known.number).await?;
         }
-        let signed = self.descriptor.get().member_key(position.member).is_some_and(|key| {
+        let signed = self.descriptors().get().member_key(position.member).is_some_and(|key| {
             position.revision == revision && position.verify(&self.cluster, &key).is_ok()
         });
         if !signed {
@@ -75,37 +74,12 @@ impl Connection {
         self.seen.check_revision(revision, at_least, Some(position))
     }
 
-    /// Whether there is a later descriptor than the one of this number: one that another call has learnt of
-    /// meanwhile, or one that is asked for now.
-    pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
-        let known = self.descriptor.get();
-        if known.number > number {
-            return Ok(true);
-        }
-        let (latest, _) =
-            pinning::later(&*self.transport, &self.cluster, Descriptor::clone(&known)).await?;
-        self.descriptor.learn(latest);
-        Ok(self.descriptor.get().number > number)
-    }
-}
-
-/// The latest descriptor a session knows.
-pub(crate) struct LiveDescriptor(RwLock<Arc<Descriptor>>);
-
-impl LiveDescriptor {
-    pub(crate) fn new(descriptor: Descriptor) -> Self {
-        Self(RwLock::new(Arc::new(descriptor)))
+    pub(crate) fn descriptors(&self) -> &Descriptors {
+        &self.members.descriptors
     }
 
-    pub(crate) fn get(&self) -> Arc<Descriptor> {
-        Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Takes a verified one, if it is later.
-    pub(crate) fn learn(&self, latest: Descriptor) {
-        let mut known = self.0.write().unwrap_or_else(PoisonError::into_inner);
-        if latest.number > known.number {
-            *known = Arc::new(latest);
-        }
+    /// Cross-checks the answers that a step relies on, or the write that it has made.
+    pub(crate) async fn confirm(&self, need: Need) -> Result<(), ClientError> {
+        Box::pin(self.members.confirm(Some(&self.login().credentials), need)).await
     }
 }

@@ -17,7 +17,7 @@ use coffer_crypto::seal::{
 };
 use coffer_crypto::wrap::WrapContext;
 use coffer_model::hash::payload_hash;
-use coffer_model::id::{ClusterId, InodeId, PrincipalId, WriteId};
+use coffer_model::id::{ClusterId, InodeId, NameTag, PrincipalId, WriteId};
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::{
     AttrsLeaf, EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind, LeafHash, VAULT_ROOT_WRAP,
@@ -74,6 +74,29 @@ impl Directory {
     /// Whether it is such a directory.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         self.inode == InodeId::from_bytes([0; 16])
+    }
+
+    /// Encrypts the name of `inode` with the current key, and returns that key's generation too.
+    pub(crate) fn seal_name(
+        &self,
+        cluster: &ClusterId,
+        inode: InodeId,
+        name: &FileName,
+    ) -> (u32, Vec<u8>) {
+        let context = NameContext { cluster: *cluster, directory: self.inode, inode };
+        (self.generation, self.secret.seal_name(&context, &random_bytes(), name))
+    }
+
+    /// Decrypts the name of `inode`, which must have this tag.
+    pub(crate) fn open_sealed_name(
+        &self,
+        cluster: &ClusterId,
+        inode: InodeId,
+        tag: &NameTag,
+        (generation, sealed): (u32, &[u8]),
+    ) -> Result<FileName, ClientError> {
+        let context = NameContext { cluster: *cluster, directory: self.inode, inode };
+        Ok(self.of(generation)?.open_name(&context, sealed, tag)?)
     }
 
     /// The keys of a generation.
@@ -300,18 +323,6 @@ impl Found {
     }
 }
 
-/// Opens the name of a verified entry of `directory`, which must have the tag it was found under.
-pub(crate) fn open_name(
-    cluster: &ClusterId,
-    directory: &Directory,
-    key: EntryKey,
-    entry: &EntryLeaf,
-    sealed_name: &[u8],
-) -> Result<FileName, ClientError> {
-    let context = NameContext { cluster: *cluster, directory: directory.inode, inode: entry.inode };
-    Ok(directory.of(entry.generation)?.open_name(&context, sealed_name, &key.tag)?)
-}
-
 /// Opened keys as those of a file or directory, whichever the entry says.
 pub(crate) fn keys_of(
     inode: InodeId,
@@ -369,8 +380,7 @@ pub(crate) fn seal_entry(
     wrapped: &Wrapped<'_>,
     adopted_at: u64,
 ) -> (EntryLeaf, Vec<u8>) {
-    let context = NameContext { cluster: *cluster, directory: directory.inode, inode };
-    let sealed_name = directory.secret.seal_name(&context, &random_bytes(), name);
+    let (_, sealed_name) = directory.seal_name(cluster, inode, name);
     let context = WrapContext {
         cluster: *cluster,
         directory: directory.inode,

@@ -19,7 +19,7 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 use crate::local::state_dir::{Stamp, open_lock, read_if_there};
 use crate::metadata::Metadata;
-use crate::metadata::verify::Principal;
+use crate::metadata::verify::{Need, Principal};
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
@@ -163,6 +163,7 @@ fn read(path: &Path) -> Result<Vec<(UserName, PrincipalId, PublicKey)>, ClientEr
 impl Metadata {
     /// The user or group with a name, whose identity is the one that was met first.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
+        let _guard = self.connection().members.guard();
         let found = self.connection().principal_named(name).await?;
         let met = found.ok_or_else(|| ClientError::UnknownUser { name: name.to_string() })?;
         self.admit(met).await
@@ -170,20 +171,26 @@ impl Metadata {
 
     /// The same by id.
     pub(crate) async fn meet_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
+        let _guard = self.connection().members.guard();
         self.admit(self.principal_by_id(id).await?).await
     }
 
     async fn admit(&self, met: Principal) -> Result<Principal, ClientError> {
-        self.people().meet(&met)?;
-        let verifier = &self.connection().verifier;
-        verifier.admit_principal(&met)?;
-        // Who made a group has signed for its first members, and is somebody the user may know.
-        if let Some(founder) = verifier.founder(met.id) {
-            let founder = self.principal_by_id(founder).await?;
-            self.people().meet(&founder)?;
-            verifier.admit_principal(&founder)?;
+        self.pin(&met).await?;
+        // A group's founder has signed for its first members, and may be somebody the user knows.
+        if let Some(founder) = self.connection().verifier.founder(met.id) {
+            self.pin(&self.principal_by_id(founder).await?).await?;
         }
         Ok(met)
+    }
+
+    /// Compares a key with the pinned one, or pins it after a cross-check. The caller has held a guard since the lookup.
+    async fn pin(&self, met: &Principal) -> Result<(), ClientError> {
+        if self.people().identity(&met.name).is_none() {
+            self.connection().confirm(Need::Warn).await?;
+        }
+        self.people().meet(met)?;
+        self.connection().verifier.admit_principal(met)
     }
 
     /// The users and groups that a verified record names, in that order.

@@ -4,16 +4,18 @@
 //! and binds the answer to it. A genuine record is not enough: it must be the requested one. Keys are encrypted only to a
 //! [`Principal`] or to the [`KnownRecord`] of a [`Vault`], and no other module can construct those.
 //!
-//! Log positions, times and flags are unsigned. They are bounded by signed values where possible; `docs/threat-model.md` says
-//! what a server can still do with them.
+//! Users do not sign log positions, times and flags. They are bounded by signed values where possible, and [`Members`] holds the
+//! answering member to them; `docs/threat-model.md` says what a server can still do.
 
 mod chain;
 mod checkpoints;
+mod endings;
 mod entry;
 mod history;
 mod identity;
 mod leaves;
 mod listing;
+mod members;
 mod objects;
 mod path;
 mod principal;
@@ -41,6 +43,8 @@ pub(crate) use self::history::{Held, PERIODS_MAX, VERSIONS_PAGE};
 use self::identity::Identity;
 pub(crate) use self::identity::user_record;
 pub(crate) use self::listing::{LIST_ATTEMPTS, ListStop, Listing, Position};
+pub use self::members::CosignedCheckpoint;
+pub(crate) use self::members::{Descriptors, Members, Need, check_in_background};
 pub(crate) use self::path::Current;
 pub(crate) use self::principal::Principal;
 pub(crate) use self::query::{Questions, id_bytes};

@@ -106,13 +106,13 @@ impl Session {
 
     /// The keys of the metadata members, as far as this session has followed the cluster.
     pub fn descriptor(&self) -> std::sync::Arc<coffer_model::descriptor::Descriptor> {
-        self.connection().descriptor.get()
+        self.connection().descriptors().get()
     }
 
     /// Looks whether the cluster has another descriptor by now.
     pub async fn follow_descriptor(&self) -> Result<(), ClientError> {
-        let number = self.connection().descriptor.get().number;
-        self.connection().knows_later(number).await.map(drop)
+        let number = self.connection().descriptors().get().number;
+        self.connection().descriptors().knows_later(number).await.map(drop)
     }
 
     /// The address of the gateway that is used, and what its certificate is good for where that is not its host.

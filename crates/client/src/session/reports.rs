@@ -32,7 +32,9 @@ impl Suspicion {
     pub const fn of(error: &ClientError) -> Option<Self> {
         match error {
             ClientError::Tampered { .. } | ClientError::WrongCluster { .. } => Some(Self::Forged),
-            ClientError::RolledBack { .. } => Some(Self::RolledBack),
+            ClientError::RolledBack { .. }
+            | ClientError::Contradicted { is_about_log: true, .. } => Some(Self::RolledBack),
+            ClientError::Contradicted { .. } => Some(Self::Forged),
             ClientError::KeyChanged { .. } => Some(Self::ChangedKey),
             _ => None,
         }

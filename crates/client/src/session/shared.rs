@@ -14,19 +14,21 @@ use coffer_model::op::{Change, Op};
 use coffer_model::session::SignedCertificate;
 use coffer_service::cache::BoundedCache;
 use tokio::sync::Semaphore;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::Session;
 use crate::chunk::peers::Sources;
 use crate::chunk::transfer::Chunks;
 use crate::local::journal::Journal;
+use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
 use crate::local::watermarks::Seen;
 use crate::metadata::Metadata;
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::connection::{Connection, LiveDescriptor, Login};
+use crate::metadata::connection::{Connection, Login};
 use crate::metadata::inode::{Directory, Found};
 use crate::metadata::known_keys::People;
-use crate::metadata::verify::{Checkpoints, Vault, Verifier};
+use crate::metadata::verify::{Checkpoints, Members, Vault, Verifier, check_in_background};
 use crate::session::bursts::Bursts;
 use crate::session::listings::Remembered;
 use crate::session::reports::Reported;
@@ -57,6 +59,7 @@ pub(super) struct Shared {
     /// When this session last moved something to another vault.
     moved: Mutex<Option<Instant>>,
     pub(super) reported: Reported,
+    _rounds: AbortOnDropHandle<()>,
 }
 
 impl Session {
@@ -65,6 +68,17 @@ impl Session {
         transport: Arc<dyn Transport>,
         state: SessionState,
         state_dir: &StateDir,
+    ) -> Result<Self, ClientError> {
+        let pin = Arc::new(SigningPin::of(state_dir, &state.cluster()));
+        Self::resume_with(transport, state, state_dir, pin)
+    }
+
+    /// The same with what an engine already knows about signed answers.
+    pub(crate) fn resume_with(
+        transport: Arc<dyn Transport>,
+        state: SessionState,
+        state_dir: &StateDir,
+        pin: Arc<SigningPin>,
     ) -> Result<Self, ClientError> {
         let SessionState {
             pinned,
@@ -97,16 +111,24 @@ impl Session {
             Checkpoints::at(user_dir.as_ref().map(|dir| dir.join("checkpoints")));
         let people = user_dir.as_ref().map(|dir| dir.join("people"));
         let people = People::load(people, (&name, principal, identity), &secrets.pins)?;
+        let seen = Arc::new(Seen::load(user_dir.as_ref().map(|dir| dir.join("seen")))?);
+        let members = Members::new(
+            Arc::clone(&transport),
+            &pinned,
+            pin,
+            user_dir.clone(),
+            Some(Arc::clone(&seen)),
+        )?;
         let connection = Arc::new(Connection {
             transport,
             cluster,
-            descriptor: LiveDescriptor::new(pinned.descriptor()?),
+            members,
             principal,
             login: RwLock::new(login(cluster, certificate, secrets.key)),
             clock: LogClock::default(),
             hpke: secrets.hpke,
             former_hpke,
-            seen: Seen::load(user_dir.as_ref().map(|dir| dir.join("seen")))?,
+            seen,
             verifier,
             people,
             proving: tokio::sync::Mutex::default(),
@@ -122,6 +144,7 @@ impl Session {
             bursts: Bursts::default(),
             moved: Mutex::default(),
             reported: Reported::default(),
+            _rounds: check_in_background(&connection),
             home_list: vault_hash,
             directories: BoundedCache::new(DIRECTORIES_REMEMBERED, None),
             cores: Arc::new(Semaphore::new(cores)),

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
+use coffer_model::answer::Method;
 use coffer_model::descriptor::Followed;
 use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
@@ -153,6 +154,19 @@ fn all_bytes(chunks: &[Bytes]) -> usize {
 }
 
 impl Transport for ClusterTransport {
+    fn ask<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        method: Method,
+        request: pb::AskRequest,
+    ) -> Answer<'a, pb::AskResponse> {
+        self.gateway.ask(session, method, request)
+    }
+
+    fn change_gateway(&self) {
+        self.gateway.change_gateway();
+    }
+
     fn submit<'a>(
         &'a self,
         session: Option<&'a Credentials>,

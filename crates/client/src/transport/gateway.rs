@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use coffer_model::answer::Method;
 use coffer_model::id::ChunkId;
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
@@ -14,8 +15,10 @@ use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
 use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
+use coffer_service::grpc::watch::name_wrapped;
 use coffer_service::tls::{client_config_for_anybody, client_config_without_certificate};
 use rustls::pki_types::CertificateDer;
 use tonic::metadata::MetadataValue;
@@ -26,7 +29,7 @@ use crate::transport::servers::{
     Connections, Servers, is_of_another_time, server_time, wrong_clock,
 };
 use crate::transport::unreached::{self, DISTRUSTED_MIN, TELL_AFTER};
-use crate::transport::{Answer, Credentials, PeersTransport, Transport};
+use crate::transport::{Answer, Credentials, PeersTransport, Transport, is_single_attempt};
 use crate::types::error::ClientError;
 
 /// The most gateway addresses of one transport.
@@ -181,12 +184,7 @@ impl GatewayTransport {
         let attempt = || {
             let (number, connections) = self.servers.current();
             asked.store(number, Ordering::Relaxed);
-            let mut request = Request::new(message.clone());
-            if let Some(session) = session {
-                let proof = MetadataValue::from_bytes(&session.proof());
-                request.metadata_mut().insert_bin(PROOF_HEADER, proof);
-            }
-            let answer = send(&connections, request);
+            let answer = send(&connections, with_proof(session, message.clone()));
             async move {
                 let answer = answer.await.map(Response::into_inner);
                 answer.map_err(|failure| self.final_if_distrusted(number, distrusted, failure))
@@ -240,6 +238,17 @@ impl GatewayTransport {
     }
 }
 
+/// A request with the proof of the session, if there is one.
+pub fn with_proof<M>(session: Option<&Credentials>, message: M) -> Request<M> {
+    let mut request = Request::new(message);
+    if let Some(session) = session {
+        request
+            .metadata_mut()
+            .insert_bin(PROOF_HEADER, MetadataValue::from_bytes(&session.proof()));
+    }
+    request
+}
+
 fn directory(connections: &Connections) -> DirectoryServiceClient<Channel> {
     DirectoryServiceClient::new(connections.directory.clone())
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -266,6 +275,34 @@ fn audit(connections: &Connections) -> AuditServiceClient<Channel> {
 }
 
 impl Transport for GatewayTransport {
+    fn ask<'a>(
+        &'a self,
+        session: Option<&'a Credentials>,
+        method: Method,
+        request: pb::AskRequest,
+    ) -> Answer<'a, pb::AskResponse> {
+        let send = move |connections: &Connections, mut request| {
+            name_wrapped(&mut request, method.name());
+            let mut client = directory(connections);
+            async move { client.ask(request).await }
+        };
+        if !is_single_attempt(method, &request) {
+            return Box::pin(self.call(session, CALL_TIMEOUT, request, send));
+        }
+        Box::pin(async move {
+            let (number, connections) = self.servers.current();
+            let answer = contained(send(&connections, with_proof(session, request))).await;
+            answer
+                .map(Response::into_inner)
+                .inspect_err(|failure| self.servers.failed(number, failure))
+        })
+    }
+
+    fn change_gateway(&self) {
+        self.servers.reconnect();
+        self.servers.leave(self.servers.current().0);
+    }
+
     fn submit<'a>(
         &'a self,
         session: Option<&'a Credentials>,

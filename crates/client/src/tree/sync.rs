@@ -181,7 +181,7 @@ impl Session {
     ) -> Result<SyncReport, ClientError> {
         // What moves meanwhile is found where it was.
         let pass = Pass::new(&self.snapshot(remote).await?, options, progress);
-        to_local::run(pass, remote, local).await
+        to_local::run(pass, self, remote, local).await
     }
 
     /// Whether a remote file has the content of a local one. Both are read up to the first difference.

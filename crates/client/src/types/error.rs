@@ -205,11 +205,24 @@ pub enum ClientError {
     /// A server answered with something older than what was seen before.
     #[error(
         "the server's response is older than one seen before and was discarded: {what}. The cluster may have \
-         been rolled back; contact your administrator"
+         been rolled back; contact your administrator. After a deliberate restore, run `coffer proof dismiss`"
     )]
     RolledBack {
         /// What went backwards.
         what: String,
+    },
+    /// Metadata members disagree about an answer that was already used.
+    #[error(
+        "metadata members contradict each other: {what}. Do not rely on recent results, and contact your administrator{}",
+        evidence.as_ref().map_or(String::new(), |path| format!(". Evidence: {}", shown(path)))
+    )]
+    Contradicted {
+        /// Who says what.
+        what: String,
+        /// The file that proves it.
+        evidence: Option<PathBuf>,
+        /// Whether they disagree about the log, and not only about an answer from it.
+        is_about_log: bool,
     },
     /// Another cluster answers than the one that was pinned, or its descriptor does not hold.
     #[error("cluster identity has changed: {why}")]
@@ -470,6 +483,7 @@ impl ClientError {
             self,
             Self::Tampered { .. }
                 | Self::RolledBack { .. }
+                | Self::Contradicted { .. }
                 | Self::WrongCluster { .. }
                 | Self::KeyChanged { .. }
         )
@@ -484,6 +498,7 @@ impl ClientError {
                 | Self::Unavailable { .. }
                 | Self::Connect { .. }
                 | Self::RolledBack { .. }
+                | Self::Contradicted { .. }
                 | Self::QuotaExceeded { .. }
                 | Self::Stopped
         )

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
 use std::time::Duration;
 
+use coffer_model::answer::Refusal;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
@@ -57,6 +58,19 @@ pub fn reason_of(status: &Status) -> Option<Reason> {
         return None;
     }
     Some(Reason { code: info.reason, metadata: info.metadata.into_iter().collect() })
+}
+
+/// The part of a status that a member signs.
+pub fn to_refusal(status: &Status) -> Refusal {
+    let (reason, facts) = reason_of(status).map(|it| (it.code, it.metadata)).unwrap_or_default();
+    Refusal { code: status.code().into(), reason, facts: facts.into_iter().collect() }
+}
+
+/// The status of a signed refusal.
+pub fn of_refusal(refusal: Refusal, text: &str) -> Status {
+    let facts: HashMap<_, _> = refusal.facts.into_iter().collect();
+    let details = ErrorDetails::with_error_info(refusal.reason, DOMAIN, facts);
+    Status::with_error_details(refusal.code.into(), cut(text, MESSAGE_BYTES_MAX), details)
 }
 
 /// How long the answering side asks to wait, within bounds.

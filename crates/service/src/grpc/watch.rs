@@ -16,6 +16,7 @@ use http::{Request, Response};
 use opentelemetry::context::FutureExt;
 use prometheus::{Gauge, IntCounterVec, Opts};
 use tonic::body::Body;
+use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
@@ -35,6 +36,19 @@ use crate::observe::trace::CallSpan;
 const OTHER: &str = "other";
 /// Why a change in a call was refused, where another process has decided that.
 const DENIED: &str = "DENIED";
+
+/// Names the method that an `Ask` call wraps. Its handler must check that with [`wraps`].
+const METHOD_HEADER: &str = "coffer-method";
+
+/// Has an `Ask` call counted, traced and logged as the method that it wraps.
+pub fn name_wrapped<T>(request: &mut tonic::Request<T>, method: &'static str) {
+    request.metadata_mut().insert(METHOD_HEADER, AsciiMetadataValue::from_static(method));
+}
+
+/// Whether an `Ask` call names this method, or none.
+pub fn wraps<T>(request: &tonic::Request<T>, method: &str) -> bool {
+    request.metadata().get(METHOD_HEADER).is_none_or(|named| named == method)
+}
 
 /// What is watched, and how. [`WatchOptions::new`] is where to begin.
 pub struct WatchOptions<'a> {
@@ -176,19 +190,29 @@ impl Watch {
         self.outbox.clone()
     }
 
-    fn span(&self, request: &Request<Body>) -> Option<CallSpan> {
+    /// The path under which a call is counted.
+    fn path_of(&self, request: &Request<Body>) -> Arc<str> {
         let path = request.uri().path();
+        let wrapped = path.strip_suffix("/Ask").and_then(|service| {
+            let method = request.headers().get(METHOD_HEADER)?.to_str().ok()?;
+            self.metrics.known(&format!("{service}/{method}"))
+        });
+        let known = wrapped.or_else(|| self.metrics.known(path));
+        known.map_or_else(|| path.into(), |known| Arc::clone(&known.path))
+    }
+
+    fn span(&self, request: &Request<Body>, path: &str) -> Option<CallSpan> {
         let traces = self.traces.as_ref().filter(|_| !self.quiet.contains(&path))?;
-        Some(CallSpan::begin(traces, self.role, request, self.metrics.known(path).is_some()))
+        Some(CallSpan::begin(traces, self.role, request, self.metrics.known(path).map(|_| path)))
     }
 
     fn begun(&self, request: &mut Request<Body>) -> (Call, Caller) {
-        let span = self.span(request);
+        let path = self.path_of(request);
+        let span = self.span(request, &path);
         let caller = Caller::of(request, &self.proxies, span.as_ref().map(CallSpan::trace_id));
         request.extensions_mut().insert(caller.note.clone());
         request.extensions_mut().insert(caller.clone());
-        let path = request.uri().path();
-        let known = self.metrics.known(path);
+        let known = self.metrics.known(&path);
         let connection = request.extensions().get::<ConnectionInfo>();
         let direct = connection.and_then(ConnectionInfo::remote_addr);
         let direct = direct.map(|at| SocketAddr::new(at.ip().to_canonical(), at.port()));
@@ -197,7 +221,7 @@ impl Watch {
             _ => caller.address.map(|address| address.to_string()),
         };
         let event = Event {
-            method: Some(known.map_or_else(|| path.into(), |known| Arc::clone(&known.path))),
+            method: Some(Arc::clone(&path)),
             from,
             process: connection.and_then(ConnectionInfo::peer).map(ToString::to_string),
             trace_id: Some(caller.trace.to_string()),
@@ -213,7 +237,7 @@ impl Watch {
             event: Some(event),
             note: caller.note.clone(),
             span,
-            _in_flight: self.metrics.begun(path),
+            _in_flight: self.metrics.begun(&path),
         };
         (call, caller)
     }
@@ -240,7 +264,7 @@ impl Call {
     fn answered(mut self, answer: Option<&Response<Body>>) -> Option<Self> {
         self.answered = Some(self.began.elapsed());
         let status = answer.and_then(|answer| Status::from_header_map(answer.headers()));
-        match (status, answer) {
+        match (status.or_else(|| self.note.take_refusal()), answer) {
             (Some(status), _) => self.end(status.code(), Some(&status)),
             // Without a status in its head an answer goes well so far.
             (None, Some(_)) if self.answers_in_parts => return Some(self),
@@ -270,7 +294,7 @@ impl Call {
         if let Some(reason) = &reason {
             metrics.refused(reason);
         }
-        let is_routine = self.watch.quiet.contains(&&*path);
+        let is_routine = noted.is_routine || self.watch.quiet.contains(&&*path);
         if code == Code::Ok && is_routine {
             return;
         }

@@ -221,6 +221,10 @@ pub(crate) struct Noted {
     pub(crate) is_denied: bool,
     /// Another process has decided, and written it down.
     pub(crate) is_decided_elsewhere: bool,
+    /// The call succeeded, but its response carries this refusal.
+    pub(crate) refusal: Option<tonic::Status>,
+    /// The call belongs in the log only if it fails.
+    pub(crate) is_routine: bool,
     /// The handler's work continues even if the caller leaves.
     is_held: bool,
     /// The event of a call whose caller has left meanwhile, and where to write it.
@@ -250,6 +254,20 @@ impl Note {
     /// Another process has decided about the call, and has a line of its own.
     pub fn decided_elsewhere(&self) {
         self.with(|noted| noted.is_decided_elsewhere = true);
+    }
+
+    /// Counts and logs the call as if it had failed with this status, which its response carries.
+    pub fn refused(&self, refusal: tonic::Status) {
+        self.with(|noted| noted.refusal = Some(refusal));
+    }
+
+    /// Leaves the call out of the log if it succeeds.
+    pub fn routine(&self) {
+        self.with(|noted| noted.is_routine = true);
+    }
+
+    pub(crate) fn take_refusal(&self) -> Option<tonic::Status> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).refusal.take()
     }
 
     /// Delays the call's events until [`Self::release`] if the caller leaves. Cancelling a call must not hide what it did.

@@ -113,9 +113,9 @@ impl CallSpan {
         traces: &Traces,
         role: &'static str,
         request: &Request<Body>,
-        known: bool,
+        known_path: Option<&str>,
     ) -> Self {
-        let path = request.uri().path().strip_prefix('/').filter(|_| known).unwrap_or(OTHER);
+        let path = known_path.and_then(|path| path.strip_prefix('/')).unwrap_or(OTHER);
         let (service, method) = path.split_once('/').unwrap_or((OTHER, OTHER));
         let parent = parent_of(request.headers());
         let span = traces

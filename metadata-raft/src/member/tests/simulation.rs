@@ -55,6 +55,7 @@ mod group;
 mod oracle;
 mod play;
 mod shrink;
+mod signed;
 mod tests;
 
 /// A promise that is broken on purpose, to see that it is noticed.

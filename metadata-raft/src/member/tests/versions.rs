@@ -19,7 +19,7 @@ const SOME_LOOKS_MS: u64 = 5000;
 /// Every row of a database that nobody has open, as it is.
 type Rows = Vec<(String, Vec<u8>, Vec<u8>)>;
 
-fn open_bare(path: &Path) -> (rocksdb::DB, Vec<String>) {
+pub(super) fn open_bare(path: &Path) -> (rocksdb::DB, Vec<String>) {
     let options = rocksdb::Options::default();
     let names = rocksdb::DB::list_cf(&options, path).unwrap();
     (rocksdb::DB::open_cf(&options, path, &names).unwrap(), names)

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use coffer_metadata_core::query::Want;
 use coffer_model::id::{InodeId, MemberId, NameTag, PrincipalId};
+use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::status;
 use tonic::{Code, Status};
 
@@ -24,7 +25,7 @@ const AGE_MAX: Duration = Duration::from_secs(600);
 /// One listing: what is listed for whom, at which moment.
 #[derive(Debug)]
 pub(crate) struct Listing {
-    pub(crate) view: View,
+    pub(crate) view: Arc<View>,
     pub(crate) revision: u64,
     pub(crate) principal: PrincipalId,
     pub(crate) directory: InodeId,
@@ -50,6 +51,11 @@ impl fmt::Display for Token {
 }
 
 impl Token {
+    /// The token in a request; none for a first page.
+    pub(crate) fn of(page: &pb::ListRequest) -> Result<Option<Self>, Status> {
+        Some(page.page_token.as_str()).filter(|text| !text.is_empty()).map(Self::parse).transpose()
+    }
+
     pub(crate) fn parse(text: &str) -> Result<Self, Status> {
         let refused = || invalid("PAGE_TOKEN", "invalid page token");
         let parts: Vec<&str> = text.split('.').collect();
@@ -164,7 +170,7 @@ mod tests {
 
     fn listing(store: &Arc<Store>, number: u8) -> Arc<Listing> {
         Arc::new(Listing {
-            view: View::of(store),
+            view: Arc::new(View::of(store)),
             revision: number.into(),
             principal: PrincipalId::from_bytes([number; 16]),
             directory: InodeId::from_bytes([1; 16]),

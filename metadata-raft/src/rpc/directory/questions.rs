@@ -1,8 +1,10 @@
 //! The questions of a read: parsed, and answered from the tables.
 
+use std::collections::BTreeSet;
+
 use coffer_metadata_core::Tables;
 use coffer_metadata_core::query::{self, Holding, TrashPlace, Trashed, Want};
-use coffer_metadata_core::state::OpRef;
+use coffer_metadata_core::state::{Event, OpRef};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, NameTag, PrincipalId, RequestId};
@@ -11,12 +13,13 @@ use coffer_model::object::{EntryKey, LeafHash, Object};
 use coffer_model::retention::PurgeTarget;
 use coffer_model::time::LogTime;
 use coffer_proto::{
-    EARLIER_RECORDS_MAX, PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY, v1 as pb,
+    EARLIER_RECORDS_MAX, NAMES_PER_ENDINGS, PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY,
+    v1 as pb,
 };
 use tonic::Status;
 
 use crate::context::status::{invalid, query_refused, store_failed};
-use crate::rpc::directory::ANSWER_BYTES_MAX;
+use crate::rpc::directory::lookup::ANSWER_BYTES_MAX;
 use crate::rpc::directory::proofs::Answers;
 
 /// A user or group that is asked for.
@@ -44,12 +47,17 @@ pub(crate) enum Question {
     Principal { named: Named, without_keys: bool },
     Retention { home: InodeId, after: Option<InodeId> },
     HistorySize { target: PurgeTarget, cursor: bytes::Bytes },
+    Endings { names: BTreeSet<(InodeId, LeafHash)>, from: u64 },
 }
 
 impl Question {
     pub(crate) fn parse_all(queries: Vec<pb::Query>) -> Result<Vec<Self>, Status> {
         if queries.is_empty() || queries.len() > QUERIES_PER_READ {
             return Err(invalid("QUERIES", "a read must have 1 to 64 queries"));
+        }
+        let is_search = |it: &&pb::Query| matches!(it.query, Some(pb::query::Query::Endings(_)));
+        if queries.iter().filter(is_search).count() > 1 {
+            return Err(invalid("INVALID", "a read can search the log only once"));
         }
         queries.into_iter().map(Self::parse).collect()
     }
@@ -120,10 +128,8 @@ impl Question {
                 Ok(Self::Shared { with, after, limit: past_rows(query.limit) })
             }
             Some(pb::query::Query::Record(query)) => {
-                let hash = query.hash.as_ref().try_into().map(Hash::from_bytes);
-                let hash = hash.map_err(|_| invalid("INVALID", "a leaf hash must be 32 bytes"))?;
                 let earlier = query.earlier.min(EARLIER_RECORDS_MAX);
-                Ok(Self::Record { hash: LeafHash::from_hash(hash), earlier })
+                Ok(Self::Record { hash: leaf_hash(&query.hash)?, earlier })
             }
             Some(pb::query::Query::Path(query)) => Ok(Self::Path(inode(&query.inode)?)),
             Some(pb::query::Query::VaultsBelow(query)) => {
@@ -147,6 +153,14 @@ impl Question {
                 let tag = (!query.tag.is_empty()).then(|| tag(&query.tag)).transpose()?;
                 let target = PurgeTarget { directory: inode(&query.directory)?, tag };
                 Ok(Self::HistorySize { target, cursor: query.after })
+            }
+            Some(pb::query::Query::Endings(query)) => {
+                if query.entries.len() > NAMES_PER_ENDINGS {
+                    return Err(invalid("INVALID", "a search must have at most 1024 entries"));
+                }
+                let name = |it: &pb::KnownEntry| Ok((inode(&it.directory)?, leaf_hash(&it.leaf)?));
+                let names = query.entries.iter().map(name).collect::<Result<_, Status>>()?;
+                Ok(Self::Endings { names, from: query.from })
             }
             None => Err(invalid("QUERIES", "a query is empty or of an unsupported type")),
         }
@@ -307,6 +321,12 @@ impl Question {
                     next: size.next.into(),
                 })
             }
+            Self::Endings { names, from } => {
+                let (found, next) =
+                    query::endings(tables, principal, &names, from).map_err(query_refused)?;
+                let (ops, next) = (timed_ops(found, answers)?, next.unwrap_or(0));
+                pb::answer::Answer::Endings(pb::EndingsAnswer { ops, next })
+            }
             Self::Request(request) => {
                 let answer = query::answer_to(tables, principal, &request).map_err(store_failed)?;
                 pb::answer::Answer::Request(pb::RequestAnswer {
@@ -331,13 +351,19 @@ fn retention<T: Tables>(
     let tables = answers.tables();
     let (events, next) =
         query::retention_ops(tables, answers.principal(), home, after).map_err(query_refused)?;
-    let mut ops = Vec::with_capacity(events.len());
-    for event in events {
-        let op = Some(answers.op_alone(event.at)?);
-        ops.push(pb::RetentionOp { op, log_time_ms: event.time.unix_ms() });
-    }
+    let ops = timed_ops(events, answers)?;
     let hold_ms = query::policy(tables).map_err(store_failed)?.hold_ms;
     Ok(pb::RetentionAnswer { ops, next: next.as_ref().map(id_bytes).unwrap_or_default(), hold_ms })
+}
+
+fn timed_ops<T: Tables>(
+    events: Vec<Event>,
+    answers: &mut Answers<'_, T>,
+) -> Result<Vec<pb::RetentionOp>, Status> {
+    let timed = |Event { at, time }| {
+        Ok(pb::RetentionOp { op: Some(answers.op_alone(at)?), log_time_ms: time.unix_ms() })
+    };
+    events.into_iter().map(timed).collect()
 }
 
 /// A vault that is requested for its list; its previous keys are optional.
@@ -423,6 +449,11 @@ pub(crate) fn inode(bytes: &[u8]) -> Result<InodeId, Status> {
 
 fn tag(bytes: &[u8]) -> Result<NameTag, Status> {
     NameTag::try_from(bytes).map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))
+}
+
+fn leaf_hash(bytes: &[u8]) -> Result<LeafHash, Status> {
+    let hash = bytes.try_into().map_err(|_| invalid("INVALID", "a leaf hash must be 32 bytes"))?;
+    Ok(LeafHash::from_hash(Hash::from_bytes(hash)))
 }
 
 fn user(bytes: &[u8]) -> Result<PrincipalId, Status> {

@@ -1,4 +1,4 @@
-//! Taking a state from the leader.
+//! Takes a state from the leader, and hashes this member's for another one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,7 +14,9 @@ use super::denied;
 use crate::context::status::stopping;
 use crate::context::{MemberContext, reading};
 use crate::storage::codec::encode_vote;
+use crate::storage::recent::Recent;
 use crate::storage::snapshot::{Header, Received, Receiving, SnapshotData, SnapshotError};
+use crate::storage::state_hash::{Hashing, StateHashes};
 use crate::storage::store::Store;
 use crate::storage::types::Snapshot;
 use crate::tasks::probe::Greeter;
@@ -38,12 +40,34 @@ pub(crate) struct Snapshots {
     pub(super) greeter: Greeter,
     pub(super) context: MemberContext,
     store: Arc<Store>,
+    recent: Arc<Recent>,
+    hashes: Arc<StateHashes>,
     /// One snapshot is received at a time: there is one place for it.
     turn: Arc<Semaphore>,
 }
 
 #[tonic::async_trait]
 impl SnapshotService for Snapshots {
+    async fn hash_state(
+        &self,
+        request: Request<pb::HashStateRequest>,
+    ) -> Result<Response<pb::HashStateResponse>, Status> {
+        self.context.member(&request)?;
+        self.context.here()?;
+        let revision = request.get_ref().revision;
+        let unchecked_from = self.context.integrity.unchecked_from().map(|it| it.as_u64());
+        let mut response = pb::HashStateResponse { unchecked_from, ..Default::default() };
+        // A member that is behind starts with a later call.
+        if unchecked_from.is_none() && (1..=self.recent.latest()).contains(&revision) {
+            let gone = || status(Code::Aborted, "STATE_GONE", "that state is not retained", &[]);
+            let hashing = self.hashes.of(revision, || self.recent.at(revision)).ok_or_else(gone)?;
+            if let Hashing::Done(hash) = hashing {
+                response.hash = hash.as_bytes().to_vec().into();
+            }
+        }
+        Ok(Response::new(response))
+    }
+
     async fn stream_snapshot(
         &self,
         request: Request<Pieces>,
@@ -94,9 +118,14 @@ impl SnapshotService for Snapshots {
 }
 
 impl Snapshots {
-    pub(crate) fn new(greeter: Greeter, store: Arc<Store>) -> Self {
+    pub(crate) fn new(
+        greeter: Greeter,
+        store: Arc<Store>,
+        recent: Arc<Recent>,
+        hashes: Arc<StateHashes>,
+    ) -> Self {
         let context = greeter.context().clone();
-        Self { greeter, context, store, turn: Arc::new(Semaphore::new(1)) }
+        Self { greeter, context, store, recent, hashes, turn: Arc::new(Semaphore::new(1)) }
     }
 
     async fn receive(

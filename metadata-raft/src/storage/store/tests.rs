@@ -17,8 +17,9 @@ use coffer_metadata_core::Command;
 use coffer_model::log::SystemOp;
 
 use super::*;
+use crate::storage::integrity::Integrity;
 use crate::storage::log::LogStore;
-use crate::storage::machine::{Machine, PreparedCache};
+use crate::storage::machine::Machine;
 use crate::storage::types::{Entry, LogId, Proposal, StorageError, TypeConfig, Vote};
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
@@ -29,7 +30,8 @@ struct Builder;
 fn stores(dir: &TempDir) -> (Arc<Store>, LogStore, Machine) {
     let store = Store::open(dir.path(), &CLUSTER, ME).unwrap();
     let log = LogStore::new(Arc::clone(&store)).unwrap();
-    let machine = Machine::new(Arc::clone(&store), CLUSTER, Arc::new(PreparedCache::default()));
+    let machine =
+        Machine::new(Arc::clone(&store), CLUSTER, Arc::new(Integrity::open(dir.path(), false)));
     (store, log, machine)
 }
 

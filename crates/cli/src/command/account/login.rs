@@ -19,6 +19,9 @@ pub(crate) struct Login {
     cluster: ClusterArgs,
     #[command(flatten)]
     password: PasswordArgs,
+    /// Fail unless the cluster signs its answers; use this for the first login on a machine
+    #[arg(long)]
+    require_signed: bool,
 }
 
 impl Login {
@@ -26,6 +29,9 @@ impl Login {
         let name = user_name(&self.name)?;
         console.file()?.prepare()?;
         let engine = self.cluster.engine(console, &name).await?;
+        if self.require_signed {
+            engine.require_signed_answers();
+        }
         let password = password::read_of(&self.password, &engine, &name).await?;
         let state = engine.login(&name, &password).await?;
         console.file()?.save(&state)?;

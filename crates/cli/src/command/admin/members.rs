@@ -53,6 +53,15 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// Make an unchecked member trust its state without a comparison
+    ///
+    /// A member that has installed a snapshot confirms no answers until its state matches that of a third member. If no
+    /// such member is left, run this where the member's volume is mounted. The member may be running.
+    #[cfg(feature = "server")]
+    TrustState {
+        /// The member's data directory
+        dir: std::path::PathBuf,
+    },
 }
 
 /// A member whose volume is prepared; in a `coffer dev` cluster it is made.
@@ -101,10 +110,31 @@ async fn set(global: &Global, admin: AdminArgs, member: &str, address: String) -
     Ok(())
 }
 
+/// `coffer member trust-state`
+#[cfg(feature = "server")]
+fn trust_state(console: &Console, dir: std::path::PathBuf) -> Result<()> {
+    let was_unchecked = coffer_metadata_raft::trust_state(&dir).map_err(|why| {
+        coffer_client::ClientError::Local {
+            doing: "use the member volume",
+            path: dir,
+            why: why.into(),
+        }
+    })?;
+    let text = if was_unchecked {
+        "the member now trusts its state"
+    } else {
+        "the member was not unchecked"
+    };
+    console.told(&serde_json::json!({ "was_unchecked": was_unchecked }), text);
+    Ok(())
+}
+
 /// `coffer member`
 pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()> {
     let (admin, lost, new) = match command {
         MemberCommand::List => return Console { global }.member_list().await,
+        #[cfg(feature = "server")]
+        MemberCommand::TrustState { dir } => return trust_state(&Console { global }, dir),
         MemberCommand::Set { member, admin, address } => {
             return set(&global, admin, &member, address).await;
         }

@@ -2,7 +2,7 @@
 //! to do. Facts are gathered first ([`gather`]); what they mean is decided by [`checks`], values to values.
 
 use anyhow::Result;
-use coffer_client::way_out;
+use coffer_client::{VerificationStatus, way_out};
 use coffer_proto::v1::{GetStatusResponse, ProcessStatus};
 use coffer_service::grpc::probe::ShownError;
 use coffer_service::tls::Validity;
@@ -16,6 +16,9 @@ use coffer_health::{self as health, CLOCKS_DIFFER_MS, Finding, Layout, Level, Pr
 
 mod gather;
 
+/// Checks that stay unconfirmed for this long are being blocked, or a member is missing.
+const PENDING_MS_MAX: u64 = 10 * 60 * 1000;
+
 /// What was found out.
 struct Facts {
     version: &'static str,
@@ -26,6 +29,8 @@ struct Facts {
     session: Login,
     /// Whether the cluster takes the session, where it was asked.
     taken: Option<Result<(), String>>,
+    /// What this machine has verified, where there is a session.
+    verified: Option<VerificationStatus>,
     /// Where sessions are kept, and whether that is memory.
     memory: (String, bool),
     /// Where the rest is remembered, and its mode, if it is there.
@@ -139,6 +144,9 @@ fn checks(facts: &Facts) -> Vec<Check> {
     for (name, look) in looks {
         check(name, status.map_or(Outcome::Skipped, |status| look(facts, status)));
     }
+    if let Some(verified) = &facts.verified {
+        check("signed answers", verification(verified));
+    }
     all
 }
 
@@ -187,6 +195,57 @@ fn session(facts: &Facts) -> Outcome {
         }
         Login::Refused(why) => wrong(why, "coffer logout, then coffer login NAME"),
     }
+}
+
+fn verification(verified: &VerificationStatus) -> Outcome {
+    let VerificationStatus {
+        signs,
+        confirmed_revision,
+        pending,
+        pending_for_ms,
+        dropped,
+        evidence,
+    } = verified;
+    let mut found = Vec::new();
+    match signs {
+        Ok(true) => {}
+        Ok(false) => found.push(Finding::warning(
+            "the cluster does not sign its answers, so a server could hide files or drop changes unnoticed",
+            "upgrade all members and gateways",
+        )),
+        Err(error) => found.push(Finding::problem(
+            error.to_string(),
+            "tell your administrator; see `coffer proof dismiss --help`",
+        )),
+    }
+    if *pending_for_ms >= PENDING_MS_MAX {
+        let what = format!(
+            "{pending} checks have had no confirmation for {}",
+            health::span_text(*pending_for_ms)
+        );
+        found.push(Finding::problem(
+            what,
+            "start all members; if they are running, try another gateway",
+        ));
+    }
+    if *dropped > 0 {
+        let what = format!("{dropped} writes were never confirmed by a second member");
+        found.push(Finding::warning(
+            what,
+            "compare your files with `coffer sync`, then run `coffer proof dismiss`",
+        ));
+    }
+    for file in evidence {
+        let what = format!("{} is evidence against a metadata member", file.display());
+        found.push(Finding::warning(
+            what,
+            "examine it with `coffer proof show`, give it to your administrator, and move it away",
+        ));
+    }
+    unless(
+        found,
+        format!("the log is confirmed up to revision {}", confirmed_revision.unwrap_or(0)),
+    )
 }
 
 fn local_state(facts: &Facts) -> Outcome {

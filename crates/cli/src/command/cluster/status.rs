@@ -159,6 +159,7 @@ impl Seen {
             "layout_version": status.layout_version,
             "former_layouts": status.former_layouts,
             "core_version": status.core_version,
+            "signed_answers": status.signs_answers,
             "descriptor_number": status.descriptor_number,
             "order_number": status.order_number,
             "retention_ms": status.retention_ms,
@@ -221,6 +222,11 @@ impl Seen {
             status.revision,
             output::log_time_text(status.log_time_ms)
         );
+        text += match (status.signs_answers, status.members.len()) {
+            (false, _) => "\nanswers   not signed until all servers are upgraded",
+            (true, 1) => "\nanswers   signed, but one member alone cannot be cross-checked",
+            (true, _) => "\nanswers   signed and cross-checked",
+        };
         if let Some((path, reach)) = self.path {
             let _ = write!(text, "\nroute     {}", path_text(path, reach));
         }
@@ -326,7 +332,8 @@ fn member_line(member: &MemberStatus) -> String {
     let free = volume.map_or(String::new(), |volume| {
         format!(", {} free on its volume", size_text(volume.volume_free_bytes))
     });
-    format!("{}  {:<21} {state}{free}", member.id, member.address)
+    let unchecked = if member.unchecked_seconds.is_some() { ", unchecked" } else { "" };
+    format!("{}  {:<21} {state}{unchecked}{free}", member.id, member.address)
 }
 
 fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
@@ -367,6 +374,9 @@ fn member_json(member: &MemberStatus) -> Value {
         "reachable": member.reachable,
         "behind": member.behind,
         "voter": member.voter,
+        "unchecked": member.unchecked_seconds.is_some(),
+        "state_differs_from": member.state_differs_from,
+        "state_compared_ms": Some(member.state_compared_ms).filter(|ms| *ms > 0),
         "process": member.process.as_ref().map(process_json),
     })
 }

@@ -19,7 +19,7 @@ use crate::metadata::Metadata;
 use crate::metadata::connection::Connection;
 use crate::metadata::inode::{
     Directory, FIRST_KEY, Found, Keys, Opened, Secret, attrs_and_head, child_secret, keys_of,
-    nothing, open_name,
+    nothing,
 };
 use crate::types::error::ClientError;
 
@@ -256,7 +256,9 @@ impl Connection {
                     _ => error,
                 }
             })?;
-        let name = open_name(&self.cluster, directory, key, &checked.leaf, &checked.payload)?;
+        let sealed_name = (checked.leaf.generation, &checked.payload[..]);
+        let name =
+            directory.open_sealed_name(&self.cluster, checked.leaf.inode, &tag, sealed_name)?;
         let (inode, is_live) = (checked.leaf.inode, checked.leaf.state == EntryState::Live);
         ensure(inode != directory.vault.home(), "an entry that leads to its own home")?;
         let enclosing = match checked.leaf.adopted_at {

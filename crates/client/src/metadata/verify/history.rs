@@ -222,7 +222,7 @@ impl Metadata {
         let request =
             pb::ListVersionsRequest { inode: id_bytes(inode), page_size, page_token, min_revision };
         let answer =
-            connection.transport.list_versions(&connection.login().credentials, request).await;
+            connection.members.list_versions(&connection.login().credentials, request).await?;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let proven = connection.verifier.prove(&answer.proofs.unwrap_or_default())?;
         connection.admit_revision(answer.revision, min_revision, &answer.position).await?;

@@ -8,9 +8,9 @@ use coffer_model::id::NameTag;
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::caller::for_present_caller;
 use tokio_util::task::AbortOnDropHandle;
-use tonic::Status;
 
 use super::id_bytes;
+use super::members::Answered;
 use crate::metadata::Metadata;
 use crate::metadata::inode::{Directory, Found};
 use crate::types::error::{ClientError, is_snapshot_gone};
@@ -32,7 +32,7 @@ pub(crate) struct Listing {
     pub(crate) ended: bool,
     /// Whether the next page is asked for while this one is looked at.
     pub(crate) looks_ahead: bool,
-    ahead: Option<AbortOnDropHandle<Result<pb::ListResponse, Status>>>,
+    ahead: Option<AbortOnDropHandle<Answered<pb::ListResponse>>>,
     /// Whether digests are asked for.
     pub(crate) digests: bool,
     /// How many files were omitted because their content at that time was purged. Unsigned.
@@ -209,7 +209,7 @@ impl Listing {
             Some(ahead) => ahead.await.map_err(|_| ClientError::Stopped)?,
             None => {
                 connection
-                    .transport
+                    .members
                     .list(
                         &connection.login().credentials,
                         self.request(metadata.at(), min_revision),
@@ -217,7 +217,7 @@ impl Listing {
                     .await
             }
         };
-        let mut answer = match answered {
+        let mut answer = match answered? {
             Ok(answer) => answer,
             Err(status) if is_snapshot_gone(&status) => return Err(ListStop::SnapshotGone),
             Err(status) => return Err(ClientError::of_status(&status).into()),
@@ -247,7 +247,7 @@ impl Listing {
             let (connection, request) =
                 (Arc::clone(connection), self.request(metadata.at(), answer.revision));
             let list = async move {
-                connection.transport.list(&connection.login().credentials, request).await
+                connection.members.list(&connection.login().credentials, request).await
             };
             self.ahead = Some(AbortOnDropHandle::new(tokio::spawn(for_present_caller(list))));
         }

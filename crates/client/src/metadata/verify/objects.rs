@@ -12,10 +12,11 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
 use coffer_proto::v1::query::Query;
 
+use super::members::Members;
 use super::query::object_query;
 use super::{Checked, Vault, Verifier, ensure, id_bytes, wrong_answer};
 use crate::metadata::Metadata;
-use crate::transport::{Credentials, Transport};
+use crate::transport::Credentials;
 use crate::types::error::ClientError;
 
 /// Manifest pages, which are checked against the signed root as they are read, and a ticket for their chunks.
@@ -123,13 +124,13 @@ impl Verifier {
     /// The access list of the user's own home, for a session that is being opened.
     pub(crate) async fn fetch_own_vault(
         &self,
-        transport: &dyn Transport,
+        members: &Members,
         credentials: &Credentials,
         home: InodeId,
     ) -> Result<Checked<VaultLeaf>, ClientError> {
         let queries = vec![pb::Query { query: Some(object_query(&Object::Vault(home))) }];
         let answer =
-            transport.read(credentials, pb::ReadRequest { queries, min_revision: 0 }).await;
+            members.read(credentials, pb::ReadRequest { queries, min_revision: 0 }).await?;
         let mut answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let proven = self.prove(&answer.proofs.unwrap_or_default())?;
         match answer.answers.pop().and_then(|answer| answer.answer) {

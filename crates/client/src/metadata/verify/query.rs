@@ -96,6 +96,7 @@ fn weight_of(query: &Query) -> usize {
         | Query::EarlierKeys(_)
         | Query::Retention(_)
         | Query::HistorySize(_)
+        | Query::Endings(_)
         | Query::User(_) => 0,
     };
     let slots = usize::try_from(slots).unwrap_or(usize::MAX);
@@ -141,9 +142,9 @@ impl Connection {
             min_revision,
         };
         let response = self
-            .transport
+            .members
             .read(&self.login().credentials, request)
-            .await
+            .await?
             .map_err(|status| ClientError::of_status(&status))?;
         let proven = self.verifier.prove(&response.proofs.unwrap_or_default())?;
         self.admit_revision(response.revision, min_revision, &response.position).await?;

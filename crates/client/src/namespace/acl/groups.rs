@@ -120,6 +120,7 @@ impl Session {
         name: &UserName,
         change: &GroupChange,
     ) -> Result<Vec<SharedItem>, ClientError> {
+        let _guard = self.connection().members.guard();
         // Only a group has a list of members.
         let group = self.group_members(name).await?;
         let own = group.iter().find(|member| member.user == *self.name());

@@ -31,6 +31,7 @@ pub struct Rotation {
 impl Session {
     /// Rotates the keys at and below a path, so that no later write there uses a key that exists now.
     pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
+        let _guard = self.connection().members.guard();
         self.metadata.forget_shares();
         self.rotate_groups().await?;
         self.confirm_place(path).await?;

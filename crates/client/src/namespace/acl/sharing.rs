@@ -130,6 +130,7 @@ impl Session {
         path: &RemotePath,
         change: &AccessChange,
     ) -> Result<AccessChanged, ClientError> {
+        let _guard = self.connection().members.guard();
         self.metadata.forget_shares();
         let user = match change {
             AccessChange::Give { user, .. } | AccessChange::Update { user, .. } => {
@@ -239,6 +240,7 @@ impl Session {
             Ok(()) | Err(ClientError::Exists { .. }) => {}
             Err(error) => return Err(error),
         }
+        let _guard = self.connection().members.guard();
         let mut attempts = self.attempts(path.to_string());
         loop {
             let mut list =
@@ -403,8 +405,14 @@ impl Session {
         let (leaf, blobs) = self.encrypt_record(draft).await?;
         let change = Change { key: inode, expected: list.record().map(|record| record.hash), leaf };
         let op = Op::Share { vault: change, entry: list.first.clone() };
-        let outcome =
-            self.metadata.changes()?.apply(PlannedOp::citing(vault.cited(), op, blobs)).await;
+        let had_access = |who: PrincipalId| {
+            let mut before = list.record().into_iter().flat_map(|record| record.members.iter());
+            [owner, self.principal()].contains(&who)
+                || before.any(|member| member.principal == who && !member.is_revoked())
+        };
+        let is_grant = !members.iter().all(|member| had_access(member.principal));
+        let op = PlannedOp::citing(vault.cited(), op, blobs).granting(is_grant);
+        let outcome = self.metadata.changes()?.apply(op).await;
         self.metadata.forget_shares();
         outcome
     }

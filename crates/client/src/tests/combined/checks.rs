@@ -28,6 +28,17 @@ impl<'a> Checks<'a> {
         Self { cluster, history, now: history.now(), user, session: &cluster.sessions[user] }
     }
 
+    /// An honest cluster confirms the user's recent answers, and `verify` explains everything that has vanished.
+    pub(super) async fn verified(&self) -> Result<(), Failure> {
+        succeeds("cross-check", &[], self.session.cross_check().await)?;
+        let report = succeeds("verify", &[], self.session.verify(&remote(&[])).await)?;
+        let is_clean =
+            report.is_confirmed_by_all && !report.changes.iter().any(|it| it.1.is_violation());
+        is_clean
+            .then_some(())
+            .ok_or_else(|| Failure::new("verify", "raises an alarm", format!("{report:?}")))
+    }
+
     pub(super) async fn present(&self) -> Result<(), Failure> {
         let (now, user) = (self.now, self.user);
         let live: BTreeSet<Path> = now.paths(user).into_iter().map(|(path, _)| path).collect();

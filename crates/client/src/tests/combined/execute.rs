@@ -42,7 +42,7 @@ pub(super) fn principal(name: Name) -> UserName {
 
 impl Cluster {
     pub(super) async fn start() -> Self {
-        let (servers, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());
+        let (servers, dir) = (FakeCluster::start_signing(), tempfile::tempdir().unwrap());
         let (users, sessions, revisions) = Default::default();
         let mut cluster = Self { servers, users, sessions, revisions, dir };
         for user in USERS {

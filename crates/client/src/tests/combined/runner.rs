@@ -14,6 +14,9 @@ use crate::types::error::ClientError;
 /// Time is paused and advances only while the engine waits, so only a retry loop takes this long.
 const STEP_TIME_MAX: Duration = Duration::from_secs(5);
 
+/// After every so many steps, the step's user verifies everything, so that later steps meet an inventory.
+const VERIFY_EVERY: usize = 8;
+
 pub(super) struct Failure {
     /// The kind of failure, which shrinking preserves.
     pub(super) symptom: String,
@@ -118,6 +121,10 @@ async fn run_step(
         Operation::Past(moment) => checks.past(history.at(*moment)).await?,
         Operation::Pull(path) if expect == Expect::Success => checks.pulled(path)?,
         _ => {}
+    }
+    let is_check = matches!(step.operation, Operation::Check);
+    if is_check || step.label.is_multiple_of(VERIFY_EVERY) {
+        checks.verified().await?;
     }
     Ok(expect)
 }

@@ -105,6 +105,14 @@ pub(super) const EXCEPTIONS: &[Exception] = &[
         example: "retention",
     },
     Exception {
+        reason: "Hiding: a removal can be withheld, so that `verify` reports the entry as missing.",
+        fields: "Answer.endings EndingsAnswer.ops",
+        ways: &[Drop, Foreign, Swap, Stale],
+        effects: &[Omits],
+        operations: &["endings"],
+        example: "endings",
+    },
+    Exception {
         reason: "The size of history is unsigned, like usage.",
         fields: "Answer.history_size HistorySizeAnswer.version_bytes HistorySizeAnswer.trash_bytes \
                  HistorySizeAnswer.directories HistorySizeAnswer.deleted_directories HistorySizeAnswer.next",

@@ -149,6 +149,7 @@ operations! { s, c;
             Ok([rows(rules)?, rows(purges)?].concat())
         };
         "history size" by &[OWNER, MEMBER] => rows([s.history_size(&c.root(), Duration::MAX).await?.total]);
+        "endings" by &[OWNER] => endings(s, c).await;
         "trash" by ALL => rows(s.trash(&c.root(), true).await?);
         "undelete" by ALL => done(s.undelete(&c.at("dir/gone")).await);
         "restore version" by ALL, into "file" => done(s.restore_version(&c.at("file"), 2).await);
@@ -204,6 +205,16 @@ pub(super) fn operation(name: &str) -> &'static Operation {
         .flat_map(|family| family.operations)
         .find(|operation| operation.name == name)
         .unwrap()
+}
+
+/// Searches the log for the removal of a file, as `verify` does.
+async fn endings(session: &Session, context: &Context<'_>) -> Output {
+    let directory = session.directory(&context.root()).await?;
+    let tag = directory.secret.name_tag(&"old".parse().unwrap());
+    let held = session.metadata.held(&directory, tag, 0).await?;
+    let known = held.iter().map(|it| (it.found.hash, (Arc::clone(&directory), tag)));
+    let found = session.metadata.endings(&known.collect(), 0).await?;
+    rows(found.replaced.into_values().map(|(_, gone)| gone))
 }
 
 fn rows<T: Debug>(items: impl IntoIterator<Item = T>) -> Output {

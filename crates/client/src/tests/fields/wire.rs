@@ -22,7 +22,9 @@ fn descriptor(name: &str) -> &'static DescriptorProto {
 
 /// Every `Message.field` that a response of the service can contain.
 pub(crate) fn response_fields() -> BTreeSet<String> {
-    let mut pending: Vec<_> = FILE.service[0].method.iter().map(|it| it.output_type()).collect();
+    // `tests::signed` alters the envelope of signed answers.
+    let methods = FILE.service[0].method.iter().filter(|it| it.name() != "Ask");
+    let mut pending: Vec<_> = methods.map(|it| it.output_type()).collect();
     let mut fields = BTreeSet::new();
     while let Some(message) = pending.pop().map(descriptor) {
         for field in &message.field {

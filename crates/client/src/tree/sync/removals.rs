@@ -13,9 +13,14 @@ use std::sync::Arc;
 use coffer_crypto::random::random_bytes;
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
+use coffer_proto::QUERIES_PER_READ;
+use futures_util::future::try_join_all;
 
 use crate::file::upload::blocking;
 use crate::local::trash::LocalTrash;
+use crate::metadata::inode::{Found, nothing};
+use crate::metadata::verify::Need;
+use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::tree::sync::{Pass, ROOT};
 use crate::types::error::ClientError;
@@ -110,6 +115,39 @@ impl Pass {
             self.progress.differs(&difference);
             self.count((difference, Ok(())));
         }
+    }
+
+    /// Looks up again in `source` every name that is to be removed locally, and has a second member confirm that it is absent
+    /// or of another kind. Otherwise one member could delete local files by hiding them.
+    pub(super) async fn confirm_local_removals(
+        &mut self,
+        source: &Session,
+        root: &RemotePath,
+    ) -> Result<(), ClientError> {
+        let connection = source.connection();
+        let is_needed = !(self.removals.extra.is_empty() && self.removals.replaced.is_empty());
+        if !(is_needed
+            && self.options.apply
+            && connection.members.cross_checks()
+            && self.all_is_well().await?)
+        {
+            return Ok(());
+        }
+        let extra = self.removals.extra.iter().map(|(it, _)| (it.path.clone(), None));
+        let replaced = self.removals.replaced.iter().map(|(path, it)| (path.clone(), Some(it.0)));
+        let names: Vec<(String, Option<Kind>)> = extra.chain(replaced).collect();
+        let _guard = connection.members.guard();
+        let mut found = Ok(());
+        for some in names.chunks(QUERIES_PER_READ) {
+            let lookups =
+                some.iter().map(|(below, kind)| expect_absent(source, root, below, *kind));
+            found = try_join_all(lookups).await.map(drop);
+            if found.is_err() {
+                break;
+            }
+        }
+        // A contradiction explains an entry that has appeared, so it is reported first.
+        connection.confirm(Need::Confirmation).await.and(found)
     }
 
     /// Ends a walk: applies the scheduled removals if nothing has failed. Returns whether another walk is needed.
@@ -223,6 +261,30 @@ impl Location {
                     .await
             }
         }
+    }
+}
+
+/// Fails if the path `below` the root exists; with a `kind`, only if it has that kind.
+async fn expect_absent(
+    source: &Session,
+    root: &RemotePath,
+    below: &str,
+    kind: Option<Kind>,
+) -> Result<(), ClientError> {
+    let path = below.split('/').try_fold(root.clone(), |path, name| {
+        join(&path, &name.parse().map_err(|why| ClientError::invalid_name(name, why))?)
+    })?;
+    let now = match source.place(&path, nothing()).await {
+        Ok(Place::Name(located)) => located.current().map(Found::kind),
+        Ok(_) => Some(Kind::Directory),
+        Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => None,
+        Err(error) => return Err(error),
+    };
+    match now {
+        Some(now) if kind.is_none_or(|kind| kind == now) => {
+            Err(ClientError::Conflict { what: path.to_string() })
+        }
+        _ => Ok(()),
     }
 }
 

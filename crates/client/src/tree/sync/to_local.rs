@@ -55,6 +55,7 @@ struct Waiting {
 
 pub(super) async fn run(
     pass: Pass,
+    source: &Session,
     remote: &RemotePath,
     local: &Path,
 ) -> Result<SyncReport, ClientError> {
@@ -72,7 +73,10 @@ pub(super) async fn run(
     loop {
         let (directory, into) = (Arc::clone(&directory), into.clone());
         let top = Waiting { shown: String::new(), path: PathBuf::new(), directory, into };
-        let walked = walk.tree(top).await;
+        let walked = match walk.tree(top).await {
+            Ok(()) => walk.pass.confirm_local_removals(source, remote).await,
+            failed => failed,
+        };
         if !walk.pass.remove_last(walked).await? {
             break;
         }

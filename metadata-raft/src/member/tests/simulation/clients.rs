@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use coffer_history::Numbers;
 use coffer_model::SUITE;
+use coffer_model::answer::Method;
 use coffer_model::bundle::{Author, Header, Outcomes, Payloads, Submission};
 use coffer_model::chunk::ChunkClass;
 use coffer_model::encoding::{decode, encode};
@@ -21,21 +22,22 @@ use coffer_model::op::{Base, Change, HeadChange, Op};
 use coffer_model::session::{Certificate, Scope, SessionProof};
 use coffer_model::signing::Signer;
 use coffer_model::time::LogTime;
+use coffer_proto::ask::{Signable, encode_message};
 use coffer_proto::v1 as pb;
-use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::is_retryable;
 use coffer_simulation::{Host, Line, Net};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
-use tonic::{Code, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::group::HOSTS;
 use super::play::Length;
+use super::signed::{Attempt, Auditor};
 use super::{pause, present};
 use crate::cluster::clock::unix_ms;
-use crate::member::tests::kit::{Key, inode, tag, with_header};
+use crate::member::tests::kit::{Key, directory, inode, tag, with_header};
 
 /// Clients that work at once; one more prepares, and looks at the end.
 pub(super) const CLIENTS: usize = 4;
@@ -276,6 +278,8 @@ pub(super) struct Client {
     /// What it believes of the names.
     believes: BTreeMap<usize, Option<Standing>>,
     records: Vec<Record>,
+    /// Every other client asks for signed answers.
+    auditor: Option<Auditor>,
 }
 
 impl Client {
@@ -304,6 +308,7 @@ impl Client {
             seen: 0,
             believes: BTreeMap::new(),
             records: Vec::new(),
+            auditor: (number % 2 == 1).then(|| Auditor::new(account.sessions[number].1.hash())),
         }
     }
 
@@ -340,7 +345,9 @@ impl Client {
             if self.numbers.below(5) > 0 {
                 self.change(one, other).await;
             }
+            self.cross_check(false).await;
         }
+        self.cross_check(true).await;
         self.records
     }
 
@@ -395,6 +402,49 @@ impl Client {
         self.now() + (PATIENCE_MS_MIN + more) * 1_000_000
     }
 
+    fn attempt(&mut self, member: usize) -> Attempt {
+        Attempt {
+            channel: self.channels[member].clone(),
+            proof: self.proof(),
+            time: self.attempt_time(),
+        }
+    }
+
+    /// One attempt, with a signed answer if this client wants one and the members sign.
+    async fn call<
+        M: prost::Message,
+        R: Signable,
+        F: Future<Output = Result<Response<R>, Status>>,
+    >(
+        &mut self,
+        member: usize,
+        method: Method,
+        message: M,
+        plain: impl FnOnce(Channel, Request<M>) -> F,
+    ) -> Result<R, Status> {
+        let at = self.attempt(member);
+        if let Some(auditor) = &mut self.auditor {
+            match auditor.call(&at, method, encode_message(&message)).await {
+                Err(status) if status.code() == Code::Unimplemented => {}
+                answer => return answer,
+            }
+        }
+        let mut request = with_header(message, &at.proof);
+        request.set_timeout(at.time);
+        let answer = timeout(at.time + Duration::from_secs(1), plain(at.channel, request)).await;
+        Ok(answer.map_err(|_| Status::deadline_exceeded("it is late"))??.into_inner())
+    }
+
+    async fn cross_check(&mut self, is_last: bool) {
+        let Some(mut auditor) = self.auditor.take() else { return };
+        if is_last || auditor.is_due() {
+            let member = self.any_member();
+            auditor.cross_check(&self.attempt(member)).await;
+        }
+        self.records.extend(auditor.alarms.drain(..).map(Record::Wrong));
+        self.auditor = Some(auditor);
+    }
+
     /// Whether to try again after a failure.
     async fn is_to_repeat(&mut self, status: &Status, deadline: u64) -> bool {
         // By a clock that was set a session's proof is too old or too new, until that is noticed.
@@ -413,13 +463,9 @@ impl Client {
     async fn look(&mut self, names: &[usize], mut member: usize) -> bool {
         let (began, least, deadline) = (self.now(), self.seen, self.deadline());
         let answer = loop {
-            let mut request = with_header(self.question(names), &self.proof());
-            let time = self.attempt_time();
-            request.set_timeout(time);
-            let mut client = DirectoryServiceClient::new(self.channels[member].clone());
-            let answer = timeout(time + Duration::from_secs(1), client.read(request)).await;
-            match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is late"))) {
-                Ok(answer) => break answer.into_inner(),
+            let plain = |channel, request| async { directory(&{ channel }).read(request).await };
+            match self.call(member, Method::Read, self.question(names), plain).await {
+                Ok(answer) => break answer,
                 Err(status) if self.is_to_repeat(&status, deadline).await => {}
                 Err(_) => return false,
             }
@@ -618,15 +664,10 @@ impl Client {
         let deadline = self.deadline();
         loop {
             let message = pb::SubmitRequest { submission: submission.to_vec().into() };
-            let mut request = with_header(message, &self.proof());
-            let time = self.attempt_time();
-            request.set_timeout(time);
+            let plain = |channel, request| async { directory(&{ channel }).submit(request).await };
             let member = self.any_member();
-            let mut client = DirectoryServiceClient::new(self.channels[member].clone());
-            let answer = timeout(time + Duration::from_secs(1), client.submit(request)).await;
-            match answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("it is late"))) {
+            match self.call(member, Method::Submit, message, plain).await {
                 Ok(answer) => {
-                    let answer = answer.into_inner();
                     let outcomes = decode("outcomes", &answer.outcomes).unwrap();
                     return Some((outcomes, answer.revision));
                 }

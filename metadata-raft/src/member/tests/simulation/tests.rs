@@ -8,6 +8,7 @@ use super::faults::Kind;
 use super::group::Files;
 use super::play::{Length, Script, Verdict, play};
 use super::shrink::shrink;
+use super::signed::CONFIRMED;
 
 /// Seeds that are run where nobody says otherwise.
 const SEEDS: u64 = 200;
@@ -66,7 +67,7 @@ fn tell(files: &Files, script: &Script, verdict: Verdict) {
 #[test]
 fn what_clients_were_told_holds_whatever_the_network_does() {
     let files = Files::founded();
-    let (mut failed, mut met) = (Vec::new(), [0; 11]);
+    let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
     let all = seeds(SEEDS);
     let is_watched = is_asked();
     for seed in all.clone() {
@@ -76,6 +77,7 @@ fn what_clients_were_told_holds_whatever_the_network_does() {
         let (restarts, unanswered) = (verdict.restarts as u64, verdict.unanswered as u64);
         let Verdict { torn, poisoned, changes, .. } = verdict;
         let purged = verdict.purged as u64;
+        operations += verdict.records;
         let here = [
             lost, reset, doubled, slow, snapshots, restarts, unanswered, torn, poisoned, changes,
             purged,
@@ -100,9 +102,10 @@ fn what_clients_were_told_holds_whatever_the_network_does() {
     }
     let count = all.end - all.start;
     println!("{} passed, {} failed", count - seeds.len() as u64, seeds.len());
+    println!("{operations} operations, {} answers confirmed by a second member", CONFIRMED.get());
     assert!(seeds.is_empty(), "run again with COFFER_SEED={}", seeds[0]);
     // One seed need not have all of them.
-    let is_mild = count >= SEEDS && met.contains(&0);
+    let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
     assert!(!is_mild, "something never happened: {met:?}");
 }
 

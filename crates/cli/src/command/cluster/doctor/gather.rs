@@ -73,7 +73,12 @@ impl Console {
             (Login::Until(..), Some(Ok(_))) => Some(self.try_session().await),
             _ => None,
         };
+        let verified = match (&taken, self.session()) {
+            (Some(Ok(())), Ok(session)) => session.verification().await.ok(),
+            _ => None,
+        };
         Ok(Facts {
+            verified,
             taken,
             unreadable: unreadable(state_path),
             version: env!("CARGO_PKG_VERSION"),

@@ -28,6 +28,7 @@ fn well() -> Facts {
         now_ms: NOW,
         session: Login::Until("alice".to_owned(), NOW + DAY_MS),
         taken: Some(Ok(())),
+        verified: None,
         memory: ("/dev/shm/x".to_owned(), true),
         state: ("/state".to_owned(), Some(0o40700)),
         unreadable: None,
@@ -182,4 +183,26 @@ fn a_quiet_page_has_only_what_is_to_be_done() {
     assert!(text(&checks, false).ends_with("\nno problems found; 1 warning"));
     let told = json(&checks);
     assert_eq!((&told["well"], &told["warnings"]), (&true.into(), &1.into()), "{told}");
+}
+
+#[test]
+fn blocked_checks_and_evidence_are_reported() {
+    let found = |change: fn(&mut VerificationStatus)| {
+        let mut verified = VerificationStatus {
+            signs: Ok(true),
+            confirmed_revision: Some(7),
+            pending: 2,
+            pending_for_ms: PENDING_MS_MAX - 1,
+            dropped: 0,
+            evidence: Vec::new(),
+        };
+        change(&mut verified);
+        let found = unwell(&Facts { verified: Some(verified), ..well() });
+        found.into_iter().map(|(_, what)| what).collect::<String>()
+    };
+    assert_eq!(found(|_| {}), "");
+    assert!(found(|it| it.pending_for_ms += 1).starts_with("2 checks have had no confirmation"));
+    assert!(found(|it| it.signs = Ok(false)).contains("does not sign"));
+    assert!(found(|it| it.dropped = 3).starts_with("3 writes"));
+    assert!(found(|it| it.evidence.push("/a.evidence".into())).starts_with("/a.evidence"));
 }

@@ -1,0 +1,131 @@
+//! `coffer verify`
+
+use std::collections::BTreeMap;
+
+use anyhow::Result;
+use coffer_client::{Fate, Gone, How, Session, Suspicion, VerifyReport};
+use coffer_model::id::PrincipalId;
+use coffer_model::name::UserName;
+use coffer_model::text::one_line;
+use serde_json::{Value, json};
+
+use crate::context::Console;
+use crate::ui::exit::{Incomplete, Violated};
+use crate::ui::output::{how_name, log_time_text};
+use crate::ui::path::path;
+
+type Names = BTreeMap<PrincipalId, UserName>;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Verify {
+    /// A remote file or directory; directories are verified recursively
+    path: String,
+}
+
+impl Verify {
+    pub(crate) async fn run(self, console: &Console) -> Result<()> {
+        console.in_session(async |session| self.verify(console, session).await).await
+    }
+
+    async fn verify(&self, console: &Console, session: &Session) -> Result<()> {
+        let report = session.verify(&path(&self.path)?).await?;
+        let VerifyReport { entries, new, ref changes, members, is_confirmed_by_all } = report;
+        let people =
+            changes.iter().flat_map(|(_, fate)| [gone(fate).map(|it| it.by), purger(fate)]);
+        let names = session.names_of(&people.flatten().collect()).await?;
+        let count = |is: fn(&Fate) -> bool| changes.iter().filter(|(_, fate)| is(fate)).count();
+        let (violations, unconfirmed) = (count(Fate::is_violation), count(Fate::is_unconfirmed));
+        let value = json!({
+            "entries": entries, "new": new, "members": members, "confirmed_by_all": is_confirmed_by_all,
+            "violations": violations, "unconfirmed": unconfirmed,
+            "changes": changes.iter().map(|(path, fate)| change_json(path, fate, &names)).collect::<Vec<_>>(),
+        });
+        let with = match (members, is_confirmed_by_all) {
+            (0, _) => "the cluster does not sign its answers".to_owned(),
+            (1, _) => "signed by the only member".to_owned(),
+            (_, true) => format!("all {members} members agree"),
+            (_, false) => format!("not all {members} members answered"),
+        };
+        let lines = changes
+            .iter()
+            .map(|(path, fate)| format!("{}: {}\n", one_line(path), text(fate, &names)));
+        let summary =
+            format!("{entries} entries compared, {new} of them for the first time; {with}");
+        console.show(&value, &(lines.collect::<String>() + &summary));
+        if violations > 0 {
+            session.report(Suspicion::RolledBack).await;
+            return Err(Violated.into());
+        }
+        let detail = match (is_confirmed_by_all, unconfirmed) {
+            (true, 0) => return Ok(()),
+            (false, _) => with,
+            (true, _) => format!("{unconfirmed} of the changes above are unconfirmed"),
+        };
+        Err(Incomplete(detail).into())
+    }
+}
+
+const fn gone(fate: &Fate) -> Option<&Gone> {
+    match fate {
+        Fate::Ended(gone)
+        | Fate::Purged(gone, _)
+        | Fate::Expired(gone)
+        | Fate::PurgedEarly(gone) => Some(gone),
+        Fate::Inaccessible | Fate::Missing | Fate::RolledBack { .. } | Fate::Invalid(_) => None,
+    }
+}
+
+const fn purger(fate: &Fate) -> Option<PrincipalId> {
+    if let Fate::Purged(_, by) = fate { Some(*by) } else { None }
+}
+
+fn name_of(who: PrincipalId, names: &Names) -> String {
+    names.get(&who).map_or_else(|| who.to_string(), ToString::to_string)
+}
+
+fn text(fate: &Fate, names: &Names) -> String {
+    let ended = gone(fate).map_or(String::new(), |Gone { how, at, by }| {
+        format!("{} by {} at {}", how_name(*how), name_of(*by, names), log_time_text(at.unix_ms()))
+    });
+    match fate {
+        Fate::Ended(_) => ended,
+        Fate::Purged(_, by) => {
+            format!("{ended}, and purged at the request of {}", name_of(*by, names))
+        }
+        Fate::Expired(_) => format!("{ended}, and purged after the retention period"),
+        Fate::PurgedEarly(_) => {
+            format!("UNCONFIRMED: {ended}, but purged early, and no purge request was found")
+        }
+        Fate::Inaccessible => {
+            "UNCONFIRMED: you have lost access, so it cannot be compared".to_owned()
+        }
+        Fate::Missing => "MISSING: no user signed its removal".to_owned(),
+        Fate::RolledBack { seen, now } if seen == now => {
+            format!("ROLLED BACK: version {seen} has other content")
+        }
+        Fate::RolledBack { seen, now } => format!("ROLLED BACK: from version {seen} to {now}"),
+        Fate::Invalid(error) => format!("INVALID: {error}"),
+    }
+}
+
+fn change_json(path: &str, fate: &Fate, names: &Names) -> Value {
+    let change = match fate {
+        Fate::Ended(Gone { how: How::Moved, .. }) => "moved",
+        Fate::Ended(Gone { how: How::Replaced, .. }) => "replaced",
+        Fate::Ended(_) => "deleted",
+        Fate::Purged(..) => "purged",
+        Fate::Expired(_) => "expired",
+        Fate::PurgedEarly(_) => "purged_early",
+        Fate::Inaccessible => "inaccessible",
+        Fate::Missing => "missing",
+        Fate::RolledBack { .. } => "rolled_back",
+        Fate::Invalid(_) => "invalid",
+    };
+    json!({
+        "path": path,
+        "change": change,
+        "by": gone(fate).map(|gone| name_of(gone.by, names)),
+        "time_ms": gone(fate).map(|gone| gone.at.unix_ms()),
+        "message": text(fate, names),
+    })
+}

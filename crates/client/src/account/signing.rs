@@ -1,0 +1,87 @@
+//! Signed answers outside a session: changes that a user's identity signs, checkpoints, and the mark in the keyring that makes
+//! a new machine insist on signatures.
+
+use std::sync::Arc;
+
+use coffer_crypto::keyring::{KeyringWrap, SealedKeyring};
+use coffer_crypto::sign::IdentityKey;
+use coffer_model::bundle::Author;
+use coffer_model::id::PrincipalId;
+use coffer_model::name::UserName;
+
+use super::Engine;
+use crate::metadata::commit::{OpOutcome, PlannedOp, Signing, submit};
+use crate::metadata::verify::{CosignedCheckpoint, Members, Need};
+use crate::types::clock::LogClock;
+use crate::types::error::ClientError;
+
+impl Engine {
+    /// Rejects unsigned answers, even if neither this machine nor the user's keyring knows that the cluster signs.
+    pub fn require_signed_answers(&self) {
+        self.pin.require();
+    }
+
+    /// The current checkpoint, with a consistency proof from the log size `since`.
+    pub async fn checkpoint(&self, since: u64) -> Result<CosignedCheckpoint, ClientError> {
+        self.members(None)?.checkpoint(since).await
+    }
+
+    /// The members for one operation. An engine may serve many users, so it remembers no log.
+    pub(crate) fn members(&self, name: Option<&UserName>) -> Result<Members, ClientError> {
+        let user_dir = name.and_then(|name| self.state_dir.of_user(&self.pinned.cluster, name));
+        Members::new(
+            Arc::clone(&self.transport),
+            &self.pinned,
+            Arc::clone(&self.pin),
+            user_dir,
+            None,
+        )
+    }
+
+    /// The mark for a new keyring, if the cluster signs.
+    pub(super) async fn signed_answers_mark(
+        &self,
+        name: &UserName,
+    ) -> Result<Option<KeyringWrap>, ClientError> {
+        if !self.pin.is_required() {
+            self.members(Some(name))?.probe().await?;
+        }
+        Ok(self.pin.is_required().then(KeyringWrap::signed_answers_mark))
+    }
+
+    /// Call this only for a keyring that the user's password or recovery code has opened.
+    pub(super) fn heed_mark(&self, keyring: &SealedKeyring) {
+        if keyring.requires_signed_answers() {
+            self.pin.require();
+        }
+    }
+
+    /// Submits ops that the identity signs, and returns the outcome of the first. With a `need`, the write is cross-checked.
+    pub(crate) async fn submit_as(
+        &self,
+        (name, principal, identity): (&UserName, PrincipalId, &IdentityKey),
+        clock: &LogClock,
+        ops: &[PlannedOp],
+        need: Option<Need>,
+    ) -> Result<OpOutcome, ClientError> {
+        let members = self.members(Some(name))?;
+        if need == Some(Need::Confirmation) {
+            // Nothing is changed while it could not be confirmed afterwards.
+            let _guard = members.guard();
+            members.probe().await?;
+            members.confirm(None, Need::Confirmation).await?;
+        }
+        let by = Signing {
+            members: &members,
+            session: None,
+            principal,
+            author: Author::Identity,
+            clock,
+        };
+        let outcomes = submit(&by, identity, ops).await?.outcomes;
+        if need.is_some() {
+            members.confirm(None, Need::Warn).await?;
+        }
+        outcomes.into_iter().next().ok_or(ClientError::Stopped)
+    }
+}

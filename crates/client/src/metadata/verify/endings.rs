@@ -1,0 +1,105 @@
+//! Answers from the log about who ended a directory entry, which outlast a purge.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coffer_model::id::{InodeId, NameTag, PrincipalId};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash, Object};
+use coffer_model::op::Op;
+use coffer_model::retention::PurgeTarget;
+use coffer_model::time::LogTime;
+use coffer_proto::v1 as pb;
+use coffer_proto::v1::answer::Answer;
+use coffer_proto::v1::query::Query;
+
+use super::{Checked, ensure, id_bytes, wrong_answer};
+use crate::metadata::Metadata;
+use crate::metadata::inode::Directory;
+use crate::types::error::ClientError;
+use crate::types::stat::{Gone, How};
+
+/// The signed ops that a search has found.
+#[derive(Default)]
+pub(crate) struct Endings {
+    /// By the hash of the leaf that it replaced.
+    pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Gone)>,
+    /// Requests to purge a trash. The caller checks that the author owns the target.
+    pub(crate) purges: Vec<(PurgeTarget, PrincipalId, LogTime)>,
+}
+
+impl Metadata {
+    /// Whether the servers have nothing left of a file or directory.
+    pub(crate) async fn is_purged(&self, inode: InodeId) -> Result<bool, ClientError> {
+        let query = Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) });
+        match self.questions().ask(query).await {
+            Ok(_) | Err(ClientError::Denied { .. }) => Ok(false),
+            Err(ClientError::NotFound { .. }) => Ok(true),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Searches the log from the sequence `from` for the ops that replaced the entries with these leaf hashes.
+    pub(crate) async fn endings(
+        &self,
+        entries: &BTreeMap<LeafHash, (Arc<Directory>, NameTag)>,
+        mut from: u64,
+    ) -> Result<Endings, ClientError> {
+        let known =
+            |(leaf, (directory, _)): (&LeafHash, &(Arc<Directory>, NameTag))| pb::KnownEntry {
+                directory: id_bytes(directory.inode),
+                leaf: Bytes::copy_from_slice(leaf.as_hash().as_bytes()),
+            };
+        let (verifier, mut found) = (&self.connection().verifier, Endings::default());
+        loop {
+            let query = pb::EndingsQuery { entries: entries.iter().map(known).collect(), from };
+            let mut reading = self.connection().read(vec![Query::Endings(query)]).await?;
+            let Some(Answer::Endings(answer)) = reading.answers.pop() else {
+                return Err(wrong_answer());
+            };
+            for pb::RetentionOp { op, log_time_ms } in &answer.ops {
+                let leaf = op.as_ref().ok_or_else(wrong_answer)?;
+                let (proven, at) =
+                    (reading.proven.op(leaf)?, reading.proven.time(leaf, *log_time_ms)?);
+                if let Op::RequestPurge { target, parts } = &proven.op {
+                    verifier.check_author(proven)?;
+                    found.purges.extend(parts.trash.then_some((
+                        *target,
+                        proven.header.principal,
+                        at,
+                    )));
+                    continue;
+                }
+                let mut is_related = false;
+                for change in proven.op.changes() {
+                    let Some((replaced, (directory, tag))) =
+                        change.expected.and_then(|it| entries.get_key_value(&it))
+                    else {
+                        continue;
+                    };
+                    let key = EntryKey { directory: directory.inode, tag: *tag };
+                    ensure(change.object == Object::Entry(key), "a change of a different name")?;
+                    let (_, next) =
+                        verifier.change_of_name(&reading.proven, leaf, key, &directory.vault)?;
+                    let how = match next.leaf.state {
+                        EntryState::Deleted => How::Removed,
+                        EntryState::Moved { .. } => How::Moved,
+                        EntryState::Live => How::Replaced,
+                    };
+                    let gone = Gone { how, at, by: next.author };
+                    found.replaced.insert(*replaced, (next, gone));
+                    is_related = true;
+                }
+                ensure(is_related, "an unrelated op as the end of a name")?;
+            }
+            if answer.next == 0 {
+                return Ok(found);
+            }
+            ensure(
+                (from + 1..=reading.revision).contains(&answer.next),
+                "a search that does not advance",
+            )?;
+            from = answer.next;
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Calls to the directory, with the member's signature verified before the answer is used. An answer must be bound to its
+//! request, and come from a log that extends the one this machine has seen. [`rounds`] then checks it with the other members.
+
+mod descriptors;
+mod ledger;
+mod rounds;
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use coffer_crypto::random::random_bytes;
+use coffer_model::answer::{Logged, Method, Request, SignedStatement};
+use coffer_model::check::{Check, Claim, Subject};
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::{ClusterId, MemberId};
+use coffer_proto::ask::{Signable, encode_message, response_of};
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::of_refusal;
+use tonic::{Code, Status};
+
+pub(crate) use self::descriptors::Descriptors;
+use self::ledger::{Ledger, Sent};
+pub use self::rounds::CosignedCheckpoint;
+pub(crate) use self::rounds::{Need, check_in_background};
+use super::ensure;
+use crate::local::known_log::KnownLog;
+use crate::local::signing_pin::SigningPin;
+use crate::local::watermarks::Seen;
+use crate::transport::pinning::Pinned;
+use crate::transport::{Credentials, Transport};
+use crate::types::error::{ClientError, bundle_rejection};
+use crate::types::warning::Warning;
+
+/// Connections that are tried before a cluster counts as having stopped signing. One address may lead to several gateways.
+const GATEWAYS_TRIED: usize = 8;
+const NEXT_GATEWAY_AFTER: Duration = Duration::from_millis(100);
+
+/// A verified response, or the status of a verified refusal or an outage.
+pub(crate) type Answered<T> = Result<Result<T, Status>, ClientError>;
+
+/// The metadata members of one cluster, as one user's machine knows them.
+pub(crate) struct Members {
+    transport: Arc<dyn Transport>,
+    cluster: ClusterId,
+    pub(crate) descriptors: Descriptors,
+    pin: Arc<SigningPin>,
+    /// Where evidence is saved.
+    user_dir: Option<PathBuf>,
+    seen: Arc<Seen>,
+    ledger: Mutex<Ledger>,
+    /// One round runs at a time.
+    turn: tokio::sync::Mutex<()>,
+    wake: Arc<rounds::Wake>,
+}
+
+/// A reply that is bound to its request.
+struct Reply {
+    request: Request,
+    signed: SignedStatement,
+    body: pb::AskResponse,
+    /// False for a former member, whose key may be in anybody's hands.
+    is_by_member: bool,
+}
+
+/// One call.
+struct Call<'a> {
+    session: Option<&'a Credentials>,
+    method: Method,
+    message: Bytes,
+    /// A later page is answered from the state of the first one.
+    is_later_page: bool,
+}
+
+impl<'a> Call<'a> {
+    const fn new(session: Option<&'a Credentials>, method: Method, message: Bytes) -> Self {
+        Self { session, method, message, is_later_page: false }
+    }
+}
+
+impl Members {
+    /// With `seen`, what was verified earlier is loaded from `user_dir`. Without, it lasts as long as this value.
+    pub(crate) fn new(
+        transport: Arc<dyn Transport>,
+        pinned: &Pinned,
+        pin: Arc<SigningPin>,
+        user_dir: Option<PathBuf>,
+        seen: Option<Arc<Seen>>,
+    ) -> Result<Self, ClientError> {
+        let log = user_dir.as_ref().filter(|_| seen.is_some()).map(|dir| dir.join(ledger::FILE));
+        Ok(Self {
+            descriptors: Descriptors::new(Arc::clone(&transport), pinned)?,
+            ledger: Mutex::new(Ledger::load(log)?),
+            seen: seen.map_or_else(|| Seen::load(None).map(Arc::new), Ok)?,
+            cluster: pinned.cluster,
+            turn: tokio::sync::Mutex::default(),
+            wake: Arc::default(),
+            transport,
+            pin,
+            user_dir,
+        })
+    }
+
+    pub(crate) const fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    pub(crate) fn user_dir(&self) -> Option<&Path> {
+        self.user_dir.as_deref()
+    }
+
+    pub(super) async fn read(
+        &self,
+        session: &Credentials,
+        request: pb::ReadRequest,
+    ) -> Answered<pb::ReadResponse> {
+        let call = Call::new(Some(session), Method::Read, encode_message(&request));
+        match self.ask(call).await? {
+            Some(reply) => open(reply),
+            None => Ok(self.transport.read(session, request).await),
+        }
+    }
+
+    pub(super) async fn list(
+        &self,
+        session: &Credentials,
+        request: pb::ListRequest,
+    ) -> Answered<pb::ListResponse> {
+        let call = Call::new(Some(session), Method::List, encode_message(&request));
+        match self.ask(Call { is_later_page: !request.page_token.is_empty(), ..call }).await? {
+            Some(reply) => open(reply),
+            None => Ok(self.transport.list(session, request).await),
+        }
+    }
+
+    pub(super) async fn list_versions(
+        &self,
+        session: &Credentials,
+        request: pb::ListVersionsRequest,
+    ) -> Answered<pb::ListVersionsResponse> {
+        let call = Call::new(Some(session), Method::ListVersions, encode_message(&request));
+        match self.ask(call).await? {
+            Some(reply) => open(reply),
+            None => Ok(self.transport.list_versions(session, request).await),
+        }
+    }
+
+    /// Submits a bundle. `expected` returns the log entry that a response claims, unless it reports no change.
+    pub(crate) async fn submit(
+        &self,
+        session: Option<&Credentials>,
+        request: pb::SubmitRequest,
+        expected: impl Fn(&pb::SubmitResponse) -> Result<Option<Logged>, ClientError>,
+    ) -> Answered<pb::SubmitResponse> {
+        let reply =
+            match self.ask(Call::new(session, Method::Submit, encode_message(&request))).await? {
+                Some(Ok(reply)) => reply,
+                Some(Err(outage)) => return Ok(Err(outage)),
+                None => return Ok(self.transport.submit(session, request).await),
+            };
+        let (signed, is_by_member) = (reply.signed.clone(), reply.is_by_member);
+        let response = open(Ok(reply))?;
+        let logged = response.as_ref().ok().map(expected).transpose()?.flatten();
+        ensure(logged.is_none() || logged == signed.logged, "a change that is not in the log")?;
+        let claim = logged.map(|_| Claim { signed, subject: Subject::Write });
+        match claim {
+            _ if !is_by_member => self.confirm_former(session, claim, None).await?,
+            Some(claim) if self.can_cross_check() => self.note(|it| it.add_write(claim)),
+            _ => {}
+        }
+        Ok(response)
+    }
+
+    /// Asks for the current head of the log. Returns whether the cluster signs.
+    pub(crate) async fn probe(&self) -> Result<bool, ClientError> {
+        let call = Call::new(None, Method::Check, encode(&Check::default()).into());
+        let reply = self.ask(call).await?.transpose();
+        Ok(reply.map_err(|status| ClientError::of_status(&status))?.is_some())
+    }
+
+    /// Makes a signed call. None if the cluster does not sign, and is not known to.
+    async fn ask(&self, call: Call<'_>) -> Result<Option<Result<Reply, Status>>, ClientError> {
+        if self.pin.is_unsupported() {
+            return Ok(None);
+        }
+        for _ in 0..GATEWAYS_TRIED {
+            let (known, avoided) = {
+                let ledger = self.ledger();
+                (ledger.latest().filter(|_| !call.is_later_page), ledger.avoided)
+            };
+            let since = known.as_ref().map_or(0, |known| known.head.size);
+            let member =
+                avoided.filter(|_| call.method != Method::Check).and_then(|it| self.other_than(it));
+            let sent = Sent::now();
+            match self.exchange(&call, since, member).await? {
+                Ok(reply) => {
+                    self.admit(&call, &reply, known, sent).await?;
+                    return Ok(Some(Ok(reply)));
+                }
+                Err(status) if status.code() != Code::Unimplemented => {
+                    return match (ClientError::of_status(&status), known) {
+                        (ClientError::RolledBack { .. }, Some(known)) => {
+                            Err(self.investigate(known, None).await)
+                        }
+                        _ => unsigned_failure(status).map(|outage| Some(Err(outage))),
+                    };
+                }
+                Err(_) if !self.pin.is_required() => {
+                    self.pin.note_unsupported();
+                    Warning::Unsigned.raise();
+                    return Ok(None);
+                }
+                Err(_) => self.transport.change_gateway(),
+            }
+            tokio::time::sleep(NEXT_GATEWAY_AFTER).await;
+        }
+        Err(ClientError::tampered(
+            "signed answers are required for this cluster, but the gateway does not provide them (is it of an earlier \
+             release?)",
+        ))
+    }
+
+    /// Sends one request, and checks that the reply belongs to it.
+    async fn exchange(
+        &self,
+        call: &Call<'_>,
+        since: u64,
+        member: Option<MemberId>,
+    ) -> Answered<Reply> {
+        let session = call.session.map(Credentials::certificate);
+        let message = (call.method, call.message.clone());
+        let (request, mut ask) = pb::AskRequest::wrap(random_bytes(), session, since, message);
+        ask.member = member.map(|member| member.as_u64());
+        let body = match self.transport.ask(call.session, call.method, ask).await {
+            Ok(body)
+                if body.statement.is_empty()
+                    && call.method == Method::Check
+                    && member.is_some() =>
+            {
+                return Ok(Err(Status::unavailable("the member did not answer")));
+            }
+            Ok(body) => body,
+            Err(status) => return Ok(Err(status)),
+        };
+        let signed = body.statement_for(&request);
+        let signed = signed.ok_or_else(|| {
+            ClientError::tampered("an altered answer, or one to a different request")
+        })?;
+        let known = self.descriptors.get().number;
+        if signed.descriptor > known {
+            self.descriptors.knows_later(known).await?;
+        }
+        let current = self.descriptors.get().member_key(signed.member);
+        let Some(key) = current.or_else(|| self.descriptors.former_key(signed.member)) else {
+            return Ok(Err(Status::unavailable("the answer is signed by an unknown member")));
+        };
+        ensure(signed.verify(&self.cluster, &key).is_ok(), "an answer with an invalid signature")?;
+        ensure(signed.head.timeline == 0, "an answer from an unknown timeline")?;
+        self.pin.pin();
+        Ok(Ok(Reply { request, signed, body, is_by_member: current.is_some() }))
+    }
+
+    /// Checks that the reply's log extends the `known` one, and keeps the reply for the next round.
+    async fn admit(
+        &self,
+        call: &Call<'_>,
+        reply: &Reply,
+        known: Option<SignedStatement>,
+        sent: Sent,
+    ) -> Result<(), ClientError> {
+        let Reply { request, signed, body, is_by_member } = reply;
+        if let Some(known) = known.filter(|known| !signed.head.extends(&known.head, body.proof())) {
+            return Err(self.investigate(known, is_by_member.then(|| signed.clone())).await);
+        }
+        let subject = match call.method {
+            Method::Submit => None,
+            Method::Check => Some(Subject::Head),
+            // The refusal of a later page depends on two states, and nobody else has both.
+            _ if call.is_later_page && body.refused => None,
+            _ => Some(Subject::Read { request: request.clone(), message: call.message.to_vec() }),
+        };
+        let claim = subject.map(|subject| Claim { signed: signed.clone(), subject });
+        let sent = (!call.is_later_page).then_some(sent);
+        if !is_by_member {
+            return match call.method {
+                Method::Submit => Ok(()),
+                _ => self.confirm_former(call.session, claim, sent).await,
+            };
+        }
+        let can_cross_check = self.can_cross_check();
+        if !call.is_later_page {
+            self.seen.admit_signed(signed.head.size);
+        }
+        let must_wait = self.note(|ledger| {
+            if !call.is_later_page {
+                ledger.advance(signed, !can_cross_check);
+            }
+            claim.filter(|_| can_cross_check).is_some_and(|claim| ledger.add_answer(claim, sent))
+        });
+        if must_wait {
+            self.catch_up(call.session).await;
+        }
+        Ok(())
+    }
+
+    fn other_than(&self, avoided: MemberId) -> Option<MemberId> {
+        self.descriptors.get().members.iter().map(|member| member.id).find(|id| *id != avoided)
+    }
+
+    fn can_cross_check(&self) -> bool {
+        self.descriptors.get().members.len() > 1
+    }
+
+    /// Whether unsigned answers are rejected.
+    pub(crate) fn signs(&self) -> bool {
+        self.pin.is_required()
+    }
+
+    /// Whether answers are signed and there is a second member to check them with.
+    pub(crate) fn cross_checks(&self) -> bool {
+        self.signs() && self.can_cross_check()
+    }
+
+    /// Changes the ledger, and schedules a round.
+    fn note<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.ledger();
+        let result = change(&mut ledger);
+        self.wake.schedule(ledger.is_full());
+        result
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adopts what other processes have verified, and with `write` saves the result. Blocks.
+    pub(crate) fn sync_file(&self, write: bool) -> Result<(), ClientError> {
+        ledger::sync_file(&self.ledger, write)
+    }
+
+    /// A copy of what is verified of the log.
+    pub(crate) fn known_log(&self) -> KnownLog {
+        self.ledger().log()
+    }
+}
+
+/// The response or the refusal in a reply.
+fn open<R: Signable>(reply: Result<Reply, Status>) -> Answered<R> {
+    let Reply { request, signed, body, .. } = match reply {
+        Ok(reply) => reply,
+        Err(outage) => return Ok(Err(outage)),
+    };
+    if body.refused {
+        return Ok(Err(of_refusal(decode("refusal", &body.answer)?, &body.refusal_text)));
+    }
+    let response: R = response_of(&body)?;
+    let is_of_head = match request.method {
+        Method::Submit => response.revision() <= signed.head.size,
+        _ => response.revision() == signed.head.size,
+    };
+    ensure(is_of_head, "an answer of a different revision than its signed log")?;
+    Ok(Ok(response))
+}
+
+/// Without a signature, a failure can only mean that the call has no result. It never means absent, denied or not applied.
+fn unsigned_failure(status: Status) -> Result<Status, ClientError> {
+    use ClientError as E;
+    match ClientError::of_status(&status) {
+        _ if bundle_rejection(&status).is_some() => Err(E::tampered("an unsigned rejection")),
+        E::Unavailable { .. }
+        | E::Connect { .. }
+        | E::Clock { .. }
+        | E::SessionExpired
+        | E::RolledBack { .. } => Ok(status),
+        E::Refused { detail } => Err(E::Unavailable { detail }),
+        _ => Err(E::tampered("an unsigned refusal")),
+    }
+}

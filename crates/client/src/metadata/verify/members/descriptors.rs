@@ -1,0 +1,72 @@
+//! The chain of descriptors that a session has followed.
+
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+use coffer_model::descriptor::{Descriptor, SignedDescriptor};
+use coffer_model::id::{ClusterId, MemberId};
+use coffer_model::signing::PublicKey;
+
+use crate::transport::pinning::Pinned;
+use crate::transport::{Transport, pinning};
+use crate::types::error::ClientError;
+
+pub(crate) struct Descriptors {
+    transport: Arc<dyn Transport>,
+    cluster: ClusterId,
+    first: SignedDescriptor,
+    /// The latest descriptor, and the signed ones that lead to it.
+    known: RwLock<(Arc<Descriptor>, Vec<Vec<u8>>)>,
+}
+
+impl Descriptors {
+    pub(super) fn new(transport: Arc<dyn Transport>, pinned: &Pinned) -> Result<Self, ClientError> {
+        let known = RwLock::new((Arc::new(pinned.descriptor()?), pinned.successors.clone()));
+        Ok(Self { transport, cluster: pinned.cluster, first: pinned.descriptor.clone(), known })
+    }
+
+    pub(crate) fn get(&self) -> Arc<Descriptor> {
+        Arc::clone(&self.read().0)
+    }
+
+    pub(super) fn chain(&self) -> (SignedDescriptor, Vec<Vec<u8>>) {
+        (self.first.clone(), self.read().1.clone())
+    }
+
+    /// A member's key in any descriptor of the chain.
+    pub(super) fn former_key(&self, member: MemberId) -> Option<PublicKey> {
+        let (first, successors) = self.chain();
+        let (_, mut descriptor) = first.verify_first(None).ok()?;
+        for next in successors {
+            if descriptor.member_key(member).is_some() {
+                break;
+            }
+            descriptor = descriptor.follow(&self.cluster, [next]).ok()?;
+        }
+        descriptor.member_key(member)
+    }
+
+    /// Whether there is a later descriptor than the one of this number: one that another call has learnt of meanwhile, or one
+    /// that is asked for now.
+    pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
+        let known = self.get();
+        if known.number <= number {
+            let later = pinning::later(&*self.transport, &self.cluster, Descriptor::clone(&known));
+            let (latest, signed) = later.await?;
+            self.learn(latest, signed);
+        }
+        Ok(self.get().number > number)
+    }
+
+    /// Takes a verified descriptor, if it is later. Following a chain skips the descriptors that it repeats.
+    pub(crate) fn learn(&self, latest: Descriptor, signed: Vec<Vec<u8>>) {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        if latest.number > known.0.number {
+            known.0 = Arc::new(latest);
+            known.1.extend(signed);
+        }
+    }
+
+    fn read(&self) -> RwLockReadGuard<'_, (Arc<Descriptor>, Vec<Vec<u8>>)> {
+        self.known.read().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,300 @@
+//! What awaits a cross-check. Heads and writes stay until a second member confirms them. Of the other answers, a round checks a
+//! secret sample, and all that arrived while a [`super::Guard`] existed.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::path::PathBuf;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+
+use coffer_crypto::random::random_bytes;
+use coffer_model::answer::SignedStatement;
+use coffer_model::check::{Claim, Subject, WRITES_PER_CHECK};
+use coffer_model::id::MemberId;
+use coffer_model::session::CertificateHash;
+use tokio::time::Instant;
+
+use crate::local::known_log::{ClaimId, KnownLog, id_of};
+use crate::local::state_dir::{Stamp, open_lock};
+use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
+
+pub(super) const FILE: &str = "log";
+/// A round checks at least this many answers, and one in [`SAMPLE_EVERY`].
+const SAMPLE_MIN: usize = 8;
+const SAMPLE_EVERY: usize = 100;
+/// Answers that are kept for sampling. A round starts when there are half as many.
+const ANSWERS_MAX: usize = 2048;
+/// Before a step that handles keys, this many of the latest answers are checked even without a guard.
+const RECENT: usize = 32;
+/// Under a guard, a caller waits for a round each time this many answers have arrived.
+const GUARDED_BATCH: usize = 64;
+/// Members retain a state for a minute.
+const CHECKABLE_FOR: Duration = Duration::from_secs(45);
+
+/// When a request was sent, by both clocks: the monotonic one stands still during a suspend.
+#[derive(Clone, Copy)]
+pub(super) struct Sent(Instant, SystemTime);
+
+impl Sent {
+    pub(super) fn now() -> Self {
+        Self(Instant::now(), SystemTime::now())
+    }
+
+    pub(super) fn ms_ago(&self) -> u64 {
+        let ago = self.0.elapsed().max(self.1.elapsed().unwrap_or_default());
+        ago.as_millis().try_into().unwrap_or(u64::MAX)
+    }
+}
+
+/// A claim in a round.
+#[derive(Clone)]
+pub(super) struct Item {
+    pub(super) claim: Claim,
+    /// None where the answer need not have been current.
+    pub(super) sent: Option<Sent>,
+    pub(super) is_guarded: bool,
+    arrived: Instant,
+}
+
+impl Item {
+    pub(super) fn new(claim: Claim) -> Self {
+        Self { claim, sent: None, is_guarded: false, arrived: Instant::now() }
+    }
+
+    pub(super) fn sent_at(self, sent: Option<Sent>) -> Self {
+        Self { sent, ..self }
+    }
+}
+
+/// What has happened to guarded answers since the oldest guard was created.
+#[derive(Clone, Default)]
+pub(super) struct Doubt {
+    /// One was contradicted, and confirmed by nobody.
+    pub(super) refuted: Option<ClientError>,
+    /// One can no longer be checked.
+    pub(super) is_lost: bool,
+    /// One was not confirmed by every other member.
+    pub(super) is_partial: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    log: KnownLog,
+    /// The statement with the longest log, and whether it is unconfirmed and not yet in `log`.
+    latest: Option<(SignedStatement, bool)>,
+    answers: VecDeque<Item>,
+    guarded: Vec<Item>,
+    guarded_since_round: usize,
+    pub(super) guards: usize,
+    /// The guards that need every member.
+    pub(super) guards_of_all: usize,
+    pub(super) doubt: Doubt,
+    /// The first contradiction that the user has not been told about.
+    pub(super) alarm: Option<ClientError>,
+    /// Lasting contradictions that this process has already raised, with their errors.
+    pub(super) raised: Vec<(ClaimId, ClientError)>,
+    /// A member that gave a false answer.
+    pub(super) avoided: Option<MemberId>,
+    /// The members that did not answer the last check in time.
+    pub(super) silent: BTreeSet<MemberId>,
+    file: Option<File>,
+}
+
+struct File {
+    path: PathBuf,
+    stamp: Stamp,
+    /// Its content when it was last read or written.
+    stored: KnownLog,
+}
+
+impl Ledger {
+    pub(super) fn load(path: Option<PathBuf>) -> Result<Self, ClientError> {
+        let Some(path) = path else { return Ok(Self::default()) };
+        let log = KnownLog::read(&path)?;
+        let file = Some(File { path, stamp: Stamp::default(), stored: log.clone() });
+        let mut ledger = Self { log, file, ..Self::default() };
+        ledger.find_latest();
+        Ok(ledger)
+    }
+
+    pub(super) fn latest(&self) -> Option<SignedStatement> {
+        self.latest.as_ref().map(|(signed, _)| signed.clone())
+    }
+
+    fn find_latest(&mut self) {
+        self.latest = self.log.latest().map(|signed| (signed.clone(), false));
+    }
+
+    /// Moves a new head into the log, in place of the pending head that it extends.
+    fn store_latest(&mut self) {
+        let Some((signed, is_new @ true)) = &mut self.latest else { return };
+        *is_new = false;
+        let replaced = self.log.latest().map(|known| (known.request, 0));
+        let claim = Claim { signed: signed.clone(), subject: Subject::Head };
+        self.log.push(claim, own_ms());
+        self.log.pending.retain(|claim| Some(id_of(claim)) != replaced);
+    }
+
+    pub(super) fn log(&mut self) -> KnownLog {
+        self.store_latest();
+        self.log.clone()
+    }
+
+    /// Takes a head that extends an earlier [`Self::latest`].
+    pub(super) fn advance(&mut self, signed: &SignedStatement, is_confirmed: bool) {
+        if self.latest.as_ref().is_none_or(|(known, _)| known.head.size < signed.head.size) {
+            self.latest = Some((signed.clone(), !is_confirmed));
+        }
+        if is_confirmed {
+            self.log.confirm(signed);
+            self.log.pending.clear();
+        }
+    }
+
+    pub(super) fn add_write(&mut self, claim: Claim) {
+        self.log.push(claim, own_ms());
+    }
+
+    /// Keeps an answer. Returns whether the caller must wait for a round.
+    pub(super) fn add_answer(&mut self, claim: Claim, sent: Option<Sent>) -> bool {
+        let item = Item { sent, is_guarded: self.guards > 0, ..Item::new(claim) };
+        if item.is_guarded {
+            self.guarded.push(item);
+            self.guarded_since_round += 1;
+        } else if item.claim.subject != Subject::Head {
+            self.answers.push_back(item);
+            if self.answers.len() > ANSWERS_MAX {
+                self.answers.pop_front();
+            }
+        }
+        self.guarded_since_round >= GUARDED_BATCH
+    }
+
+    /// Whether a round should start before it is due.
+    pub(super) fn is_full(&self) -> bool {
+        self.answers.len() == ANSWERS_MAX / 2 || self.log.pending.len() == WRITES_PER_CHECK
+    }
+
+    pub(super) fn has_guarded(&self) -> bool {
+        !self.guarded.is_empty()
+    }
+
+    /// Ends a guard. What it leaves unchecked becomes part of the sample.
+    pub(super) fn release(&mut self, needs_all: bool) {
+        self.guards -= 1;
+        self.guards_of_all -= usize::from(needs_all);
+        if self.guards == 0 {
+            let left = self.guarded.drain(..).filter(|item| item.claim.subject != Subject::Head);
+            self.answers.extend(left.map(|item| Item { is_guarded: false, ..item }));
+            self.answers.drain(..self.answers.len().saturating_sub(ANSWERS_MAX));
+            (self.doubt, self.guarded_since_round) = (Doubt::default(), 0);
+        }
+    }
+
+    /// The claims of the next round. With `recent`, the latest answers are checked as well as the sample.
+    pub(super) fn select(&mut self, session: Option<CertificateHash>, recent: bool) -> Vec<Item> {
+        self.store_latest();
+        self.guarded_since_round = 0;
+        let is_of_session = |item: &Item| match &item.claim.subject {
+            Subject::Read { request, .. } => request.session == session,
+            Subject::Head | Subject::Write => true,
+        };
+        let is_fresh = |item: &Item| item.arrived.elapsed() < CHECKABLE_FOR;
+        let before = self.guarded.len();
+        self.guarded.retain(is_fresh);
+        self.doubt.is_lost |= self.guarded.len() < before;
+        let is_open = |claim: &&Claim| self.raised.iter().all(|(id, _)| *id != id_of(claim));
+        let pending = self.log.pending.iter().filter(is_open);
+        let mut items: Vec<Item> = pending.cloned().map(Item::new).collect();
+        items.extend(self.guarded.iter().filter(|item| is_of_session(item)).cloned());
+        // A round without a session cannot repeat reads, and leaves them for the next.
+        if session.is_some() {
+            let mut answers = Vec::from(std::mem::take(&mut self.answers));
+            answers.retain(|item| is_fresh(item) && is_of_session(item));
+            if recent {
+                items.extend(answers.split_off(answers.len().saturating_sub(RECENT)));
+            }
+            for _ in 0..SAMPLE_MIN.max(answers.len() / SAMPLE_EVERY).min(answers.len()) {
+                let random = usize::from_le_bytes(random_bytes());
+                items.push(answers.swap_remove(random % answers.len()));
+            }
+        }
+        items
+    }
+
+    /// Removes the claims that a second member has confirmed.
+    pub(super) fn confirm(&mut self, confirmed: &[&Item]) {
+        let ids: BTreeSet<ClaimId> = confirmed.iter().map(|item| id_of(&item.claim)).collect();
+        // Only a pending head is known to extend the confirmed one.
+        let heads = self
+            .log
+            .pending
+            .iter()
+            .filter(|it| it.subject == Subject::Head && ids.contains(&id_of(it)));
+        if let Some(head) = heads.max_by_key(|head| head.size()).cloned() {
+            self.log.confirm(&head.signed);
+        }
+        let before = self.log.pending.len();
+        self.log.pending.retain(|claim| !ids.contains(&id_of(claim)));
+        self.guarded.retain(|item| !ids.contains(&id_of(&item.claim)));
+        let has_lost_write = !self.raised.is_empty();
+        if self.log.pending.len() < before && !has_lost_write {
+            self.log.pending_since_ms = own_ms();
+        }
+    }
+
+    /// Handles a claim that was contradicted and not confirmed. If that disproves an unconfirmed head, returns the revision
+    /// above which everything seen is void. A missing write and a confirmed head stay until the user dismisses them.
+    pub(super) fn refute(&mut self, item: &Item, error: &ClientError) -> Option<u64> {
+        let id = id_of(&item.claim);
+        self.guarded.retain(|other| id_of(&other.claim) != id);
+        if item.is_guarded {
+            self.doubt.refuted.get_or_insert_with(|| error.clone());
+        }
+        let is_confirmed = self.log.confirmed.as_ref() == Some(&item.claim.signed);
+        match item.claim.subject {
+            Subject::Write => self.raised.push((id, error.clone())),
+            Subject::Head if is_confirmed => self.raised.push((id, error.clone())),
+            Subject::Head if self.log.pending.iter().any(|claim| id_of(claim) == id) => {
+                self.log.pending.retain(|claim| claim.subject != Subject::Head);
+                self.find_latest();
+                return Some(self.log.confirmed.as_ref().map_or(0, |it| it.head.size));
+            }
+            Subject::Head | Subject::Read { .. } => {}
+        }
+        None
+    }
+}
+
+/// Merges the ledger with its file, and with `write` saves it. The ledger is not locked while the disk is used.
+pub(super) fn sync_file(ledger: &Mutex<Ledger>, write: bool) -> Result<(), ClientError> {
+    let lock = || ledger.lock().unwrap_or_else(PoisonError::into_inner);
+    let path = {
+        let mut ledger = lock();
+        ledger.store_latest();
+        let Ledger { log, file: Some(file), .. } = &mut *ledger else { return Ok(()) };
+        let is_due = if write { *log != file.stored } else { file.stamp.has_changed(&file.path) };
+        if !is_due {
+            return Ok(());
+        }
+        file.path.clone()
+    };
+    let lock_path = path.with_extension("lock");
+    let turn = open_lock(&lock_path)?;
+    turn.lock().map_err(|error| ClientError::local("lock", &lock_path, error))?;
+    let stored = KnownLog::read(&path)?;
+    let merged = {
+        let mut ledger = lock();
+        ledger.store_latest();
+        let Ledger { log, file: Some(file), .. } = &mut *ledger else { return Ok(()) };
+        log.merge(&stored, &file.stored.ids());
+        file.stored = stored;
+        ledger.find_latest();
+        ledger.log.clone()
+    };
+    if write {
+        merged.write(&path)?;
+        lock().file.iter_mut().for_each(|file| file.stored = merged.clone());
+    }
+    Ok(())
+}

@@ -1,0 +1,92 @@
+//! The cross-checks of a session, as its host sees them.
+
+use std::path::PathBuf;
+
+use coffer_model::id::ClusterId;
+use coffer_model::name::UserName;
+
+use super::Session;
+use crate::local::state_dir::StateDir;
+use crate::local::{evidence, inventory};
+use crate::types::clock::own_ms;
+use crate::types::error::ClientError;
+
+/// The files in a user's state directory that describe the verified state.
+const VERIFIED_STATE: [&str; 3] = ["log", "seen", "position"];
+
+/// How far this machine has verified a cluster.
+#[derive(Clone, Debug)]
+pub struct VerificationStatus {
+    /// Whether the cluster signs its answers, or why its log was rejected.
+    pub signs: Result<bool, ClientError>,
+    /// The latest revision that two members have confirmed.
+    pub confirmed_revision: Option<u64>,
+    /// The heads and writes that await confirmation.
+    pub pending: usize,
+    /// For how long none of them has been confirmed.
+    pub pending_for_ms: u64,
+    /// The writes that were never checked, because too many were pending.
+    pub dropped: u64,
+    /// The evidence files.
+    pub evidence: Vec<PathBuf>,
+}
+
+impl Session {
+    /// Checks this session's writes and a sample of its reads with the other members. A command calls this last. Fails if a
+    /// member has contradicted an answer since the previous call.
+    pub async fn cross_check(&self) -> Result<(), ClientError> {
+        let connection = self.connection();
+        connection.members.finish(Some(&connection.login().credentials)).await
+    }
+
+    /// Takes the contradiction that a round in the background has found, if there is one.
+    pub fn take_contradiction(&self) -> Option<ClientError> {
+        self.connection().members.take_alarm()
+    }
+
+    /// Compares the current log with the known one, runs the pending checks and reports what is left.
+    pub async fn verification(&self) -> Result<VerificationStatus, ClientError> {
+        let members = &self.connection().members;
+        let signs = match members.probe().await {
+            Ok(signs) => self.cross_check().await.map(|()| signs),
+            failure => failure,
+        };
+        self.save_marks().await?;
+        let log = members.known_log();
+        let pending_for_ms = own_ms().saturating_sub(log.pending_since_ms);
+        Ok(VerificationStatus {
+            signs,
+            confirmed_revision: log.confirmed.map(|signed| signed.head.size),
+            pending_for_ms: if log.pending.is_empty() { 0 } else { pending_for_ms },
+            pending: log.pending.len(),
+            dropped: log.dropped,
+            evidence: members.user_dir().map(evidence::saved).unwrap_or_default(),
+        })
+    }
+}
+
+/// Forgets which log, versions and files a user has seen, so that this machine accepts the cluster's current state. Evidence,
+/// pinned keys and the requirement of signed answers stay.
+pub fn forget_verified_state(
+    state_dir: &StateDir,
+    cluster: &ClusterId,
+    name: &UserName,
+    keep_inventory: bool,
+) -> Result<(), ClientError> {
+    let Some(dir) = state_dir.of_user(cluster, name) else { return Ok(()) };
+    let inventory = (!keep_inventory).then_some(inventory::FOLDER);
+    for path in VERIFIED_STATE.into_iter().chain(inventory).map(|name| dir.join(name)) {
+        let removed = if path.is_dir() {
+            std::fs::remove_dir_all(&path)
+        } else {
+            std::fs::remove_file(&path)
+        };
+        match removed {
+            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
+                return Err(ClientError::local("remove", &path, error));
+            }
+            _ => {}
+        }
+    }
+    Ok(())
+}

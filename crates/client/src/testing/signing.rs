@@ -1,0 +1,218 @@
+//! Three members that sign their answers. Member 1 answers unless another is named, and a test can make it lie with its real key:
+//! through `on_read` and `on_list`, or by giving it a state of its own.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+
+use bytes::Bytes;
+use coffer_metadata_core::{MemoryTables, query};
+use coffer_model::answer::{
+    ANSWER_FORMAT, LogHead, Logged, Method, Request, Statement, answer_hash,
+};
+use coffer_model::check::{Check, Claim, Subject, Verdict};
+use coffer_model::checkpoint::Checkpoint;
+use coffer_model::encoding::{decode, encode};
+use coffer_model::hash::Hash;
+use coffer_model::id::MemberId;
+use coffer_model::merkle::{Subtrees, TreeHash};
+use coffer_proto::ask::{Signable, decode_message, reply_with};
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::to_refusal;
+use tokio::time::Instant;
+use tonic::{Code, Status};
+
+use super::{FakeCluster, Tamper, tampered};
+use crate::transport::Credentials;
+
+pub(crate) type Relayed = Result<pb::AskResponse, Status>;
+/// Passes a request on to the members.
+pub(crate) type Forward<'a> = &'a dyn Fn(pb::AskRequest) -> Relayed;
+type Gateway = Box<dyn FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + Send>;
+
+#[derive(Default)]
+pub(super) struct Signing {
+    gateway: Mutex<Option<Gateway>>,
+    /// The state that only member 1 has, and since when.
+    apart: Mutex<Option<(MemoryTables, Instant)>>,
+    /// The hash of the honest answer, by the hash of the request.
+    honest: Mutex<BTreeMap<Hash, Hash>>,
+}
+
+impl FakeCluster {
+    /// Replaces the honest gateway.
+    pub(crate) fn set_gateway(
+        &self,
+        gateway: impl FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + Send + 'static,
+    ) {
+        *self.signing().gateway.lock().unwrap() = Some(Box::new(gateway));
+    }
+
+    /// From now on, member 1 keeps to itself: the others do not see its writes, and it does not see theirs. None ends that.
+    pub(crate) fn split_off(&self, tables: Option<MemoryTables>) {
+        *self.signing().apart.lock().unwrap() = tables.map(|tables| (tables, Instant::now()));
+    }
+
+    /// Signs a changed statement with its member's key.
+    pub(crate) fn sign(&self, statement: Statement) -> Bytes {
+        let key = &self.members[usize::try_from(statement.member.as_u64()).unwrap() - 1];
+        encode(&statement.sign(&self.cluster, key)).into()
+    }
+
+    const fn signing(&self) -> &Signing {
+        self.signing.as_ref().unwrap()
+    }
+
+    pub(super) fn relay(
+        &self,
+        session: Option<&Credentials>,
+        method: Method,
+        request: pb::AskRequest,
+    ) -> Relayed {
+        let forward = |request: pb::AskRequest| {
+            let member = request.member.unwrap_or(1);
+            let swap = || {
+                if let Some((tables, _)) =
+                    self.signing().apart.lock().unwrap().as_mut().filter(|_| member == 1)
+                {
+                    std::mem::swap(tables, &mut self.state().tables);
+                }
+            };
+            swap();
+            let reply =
+                self.answer_as(member, session, &request.header().unwrap(), request.message);
+            swap();
+            reply
+        };
+        match self.signing().gateway.lock().unwrap().as_mut() {
+            Some(gateway) => gateway(method, request, &forward),
+            None => forward(request),
+        }
+    }
+
+    fn answer_as(
+        &self,
+        member: u64,
+        session: Option<&Credentials>,
+        request: &Request,
+        message: Bytes,
+    ) -> Relayed {
+        let (mut revision, mut logged) = (None, None);
+        let drafted = match request.method {
+            Method::Read => {
+                let response = self.read_now(session.unwrap(), decode_message(message).unwrap());
+                self.draft(request, response, (member == 1).then_some(&self.on_read))
+            }
+            Method::List => {
+                let response = self.list_now(session.unwrap(), decode_message(message).unwrap());
+                revision = response.as_ref().ok().map(|page| page.revision);
+                self.draft(request, response, (member == 1).then_some(&self.on_list))
+            }
+            Method::ListVersions => {
+                let response =
+                    self.versions_now(session.unwrap(), &decode_message(message).unwrap());
+                self.draft(request, response, None)
+            }
+            Method::Submit => {
+                let response = self.submit_now(&decode_message(message).unwrap());
+                logged = response.as_ref().ok().and_then(|it| self.logged(it.revision));
+                self.draft(request, response, None)
+            }
+            Method::Check => {
+                self.called("check");
+                let Check { claims } = decode("check", &message).unwrap();
+                let verdicts: Vec<_> =
+                    claims.iter().map(|claim| self.verdict(member, claim)).collect();
+                Ok(pb::AskResponse { answer: encode(&verdicts).into(), ..Default::default() })
+            }
+        };
+        let mut reply = drafted?;
+        let head = self.head_at(revision.unwrap_or_else(|| self.size()));
+        if (1..head.size).contains(&request.since) {
+            let proof = self.leaves().consistency(request.since, head.size);
+            reply.consistency = proof.unwrap().concat().into();
+        }
+        reply.statement = self.sign(Statement {
+            member: MemberId::from_u64(member),
+            descriptor: 0,
+            format: ANSWER_FORMAT,
+            unchecked_from: None,
+            head,
+            request: request.hash(),
+            answer: answer_hash(reply.refused, &reply.answer),
+            logged,
+        });
+        Ok(reply)
+    }
+
+    /// The unsigned reply. The other members remember the honest one.
+    fn draft<R: Signable + Clone>(
+        &self,
+        request: &Request,
+        response: Result<R, Status>,
+        lie: Option<&Tamper<R>>,
+    ) -> Relayed {
+        let honest = match &response {
+            Ok(response) => reply_with(response.clone()),
+            Err(status) if [Code::Unavailable, Code::Aborted].contains(&status.code()) => {
+                return Err(status.clone());
+            }
+            Err(status) => {
+                let answer = encode(&to_refusal(status)).into();
+                pb::AskResponse { answer, refused: true, ..Default::default() }
+            }
+        };
+        let hash = answer_hash(honest.refused, &honest.answer);
+        self.signing().honest.lock().unwrap().insert(request.hash(), hash);
+        Ok(response
+            .ok()
+            .zip(lie)
+            .map_or(honest, |(response, lie)| reply_with(tampered(lie, response))))
+    }
+
+    fn verdict(&self, member: u64, claim: &Claim) -> Verdict {
+        let size = claim.size();
+        match &claim.subject {
+            _ if size > self.size() => Verdict::Absent,
+            Subject::Write => Verdict::Write(self.logged(size)),
+            Subject::Head => {
+                let (head, key) =
+                    (self.head_at(size), &self.members[usize::try_from(member).unwrap() - 1]);
+                Verdict::Head {
+                    root: head.root,
+                    cosignature: Checkpoint { cluster: self.cluster, head }.sign(key),
+                }
+            }
+            Subject::Read { request, .. } => {
+                let since = self.signing().apart.lock().unwrap().as_ref().map(|(_, since)| *since);
+                let superseded = since.filter(|_| size < self.size()).map(|since| since.elapsed());
+                Verdict::Read {
+                    root: self.head_at(size).root,
+                    superseded_ms: superseded.unwrap_or_default().as_millis().try_into().unwrap(),
+                    answer: self.signing().honest.lock().unwrap().get(&request.hash()).copied(),
+                }
+            }
+        }
+    }
+
+    fn size(&self) -> u64 {
+        query::revision(&self.state().tables).unwrap()
+    }
+
+    fn logged(&self, size: u64) -> Option<Logged> {
+        query::logged(&self.state().tables, size).unwrap()
+    }
+
+    fn head_at(&self, size: u64) -> LogHead {
+        let current = query::log_head(&self.state().tables).unwrap();
+        if size == current.size {
+            current
+        } else {
+            LogHead::new(size, self.leaves().root_at(size).unwrap())
+        }
+    }
+
+    fn leaves(&self) -> Vec<TreeHash> {
+        let tables = &self.state().tables;
+        (0..).map_while(|sequence| query::log_leaf(tables, sequence).unwrap()).collect()
+    }
+}

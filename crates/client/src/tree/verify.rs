@@ -1,0 +1,289 @@
+//! Verifies a tree: every member must confirm every listing, and every entry that this machine verified before must still be
+//! there, no older, or have been removed by an op that a user signed. The second part trusts no server.
+
+mod vanished;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use coffer_model::id::{NameTag, PrincipalId};
+use coffer_model::name::RemotePath;
+use coffer_model::object::{EntryKey, Kind};
+use coffer_model::retention::DAY_MS;
+use tokio::time::Instant;
+
+use self::vanished::Vanished;
+use crate::file::upload::blocking;
+use crate::local::inventory::{Inventory, Record, Records, Sighting};
+use crate::metadata::inode::{Directory, Found, attrs_and_head, join};
+use crate::metadata::verify::{Listing, Need, Position};
+use crate::namespace::resolve::Place;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::stat::Gone;
+
+const PAGE: u32 = 500;
+/// A longer listing continues from a new revision, because the other members retain the old one only briefly.
+const LISTING_AGE_MAX: Duration = Duration::from_secs(15);
+
+/// What has become of an entry since this machine verified it.
+#[derive(Clone, Debug)]
+pub enum Fate {
+    /// A user removed, moved or replaced it.
+    Ended(Gone),
+    /// The same, and its history was purged at the signed request of this owner.
+    Purged(Gone, PrincipalId),
+    /// The same, and its history was purged after the retention period.
+    Expired(Gone),
+    /// A user removed it, but its history is gone early and no purge request was found.
+    PurgedEarly(Gone),
+    /// The user has lost access, so its content cannot be compared.
+    Inaccessible,
+    /// It is gone, and no user signed that.
+    Missing,
+    /// It is at an older or a different version.
+    RolledBack {
+        /// The version that was verified.
+        seen: u64,
+        /// The version that the servers show.
+        now: u64,
+    },
+    /// The listing of this directory failed verification.
+    Invalid(ClientError),
+}
+
+impl Fate {
+    /// Whether it proves that a server is faulty.
+    pub const fn is_violation(&self) -> bool {
+        matches!(self, Self::Missing | Self::RolledBack { .. } | Self::Invalid(_))
+    }
+
+    /// Whether it could be neither explained nor proven wrong.
+    pub const fn is_unconfirmed(&self) -> bool {
+        matches!(self, Self::PurgedEarly(_) | Self::Inaccessible)
+    }
+}
+
+/// The result of verifying a tree.
+#[derive(Clone, Debug, Default)]
+pub struct VerifyReport {
+    /// The entries that were compared.
+    pub entries: u64,
+    /// Those of them that this machine had not verified before.
+    pub new: u64,
+    /// The paths that have changed, in the order in which they were found.
+    pub changes: Vec<(String, Fate)>,
+    /// The number of members that were compared; 1 if the cluster has no more, and 0 if it does not sign.
+    pub members: usize,
+    /// Whether every member confirmed every answer.
+    pub is_confirmed_by_all: bool,
+}
+
+/// A directory to verify.
+#[derive(Clone)]
+struct Folder {
+    directory: Arc<Directory>,
+    path: RemotePath,
+    /// The names that lead to it, as far as the user can see.
+    above: Vec<EntryKey>,
+}
+
+struct Verification {
+    session: Session,
+    inventory: Inventory,
+    retention_ms: u64,
+    report: VerifyReport,
+    vanished: Vec<Vanished>,
+}
+
+impl Session {
+    /// Verifies a path and everything below it, and updates the inventory. No content is read.
+    pub async fn verify(&self, path: &RemotePath) -> Result<VerifyReport, ClientError> {
+        let (connection, session) = (self.connection(), self.strict());
+        let guard = connection.members.guard_with_all();
+        let inventory = Inventory::of(connection.members.user_dir());
+        let retention_ms = self.status().await?.retention_ms;
+        let (report, vanished) = Default::default();
+        let mut run = Verification { session, inventory, retention_ms, report, vanished };
+        self.metadata.forget_shares();
+        let walked = Box::pin(run.path(path)).await;
+        // Whether something is absent needs a confirmation too.
+        let confirmed = connection.confirm(Need::Confirmation).await;
+        if let Some(error) = confirmed.clone().err().filter(ClientError::is_verification_failure) {
+            return Err(error);
+        }
+        connection.members.take_alarm().map_or(walked, Err)?;
+        let signs = connection.members.signs();
+        let members = if signs { connection.members.descriptors.get().members.len() } else { 0 };
+        let is_confirmed_by_all = signs && confirmed.is_ok() && guard.is_complete();
+        self.save_marks().await?;
+        Ok(VerifyReport { members, is_confirmed_by_all, ..run.report })
+    }
+}
+
+impl Verification {
+    async fn path(&mut self, path: &RemotePath) -> Result<(), ClientError> {
+        let (mut starts, mut folders) = (vec![path.clone()], Vec::new());
+        while let Some(start) = starts.pop() {
+            match self.session.start(&start).await? {
+                (Place::Home(root), depth) => {
+                    folders.extend(self.descend(root, &start, depth).await?)
+                }
+                // A file that is shared by itself has no directory that the user could list.
+                (Place::Name(_), _) => self.report.entries += 1,
+                (Place::Top | Place::Way(_), _) => {
+                    for entry in self.session.list(&start, false).await? {
+                        starts.push(join(&start, &entry.name)?);
+                    }
+                }
+            }
+            while let Some(folder) = folders.pop() {
+                match self.compare(&folder, None).await {
+                    Ok(below) => folders.extend(below),
+                    Err(error @ ClientError::Tampered { .. }) => {
+                        self.report.changes.push((folder.path.to_string(), Fate::Invalid(error)));
+                    }
+                    // It was unshared or purged during the walk.
+                    Err(ClientError::Denied { .. } | ClientError::NotFound { .. }) => {
+                        self.report.changes.push((folder.path.to_string(), Fate::Inaccessible));
+                    }
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        self.explain().await
+    }
+
+    /// Compares each name on the way from `root` to `path`. Returns the directory at its end, if there is one.
+    async fn descend(
+        &mut self,
+        root: Arc<Directory>,
+        path: &RemotePath,
+        depth: usize,
+    ) -> Result<Option<Folder>, ClientError> {
+        let start = path.prefixes().find(|it| it.home().is_some() && it.names().len() == depth);
+        let mut folder = Folder {
+            directory: root,
+            path: start.unwrap_or_else(|| path.clone()),
+            above: Vec::new(),
+        };
+        let names = &path.names()[depth..];
+        for (number, name) in names.iter().enumerate() {
+            let (tag, entries) = (folder.directory.secret.name_tag(name), self.report.entries);
+            let known = self.report.changes.len() + self.vanished.len();
+            let below = self.compare(&folder, Some(tag)).await?.pop();
+            let is_last = number + 1 == names.len();
+            let has_changed = self.report.changes.len() + self.vanished.len() > known;
+            match below {
+                Some(below) => folder = below,
+                None if has_changed || is_last && self.report.entries > entries => return Ok(None),
+                None => {
+                    return self
+                        .session
+                        .directory(path)
+                        .await
+                        .and(Err(ClientError::not_found(path)));
+                }
+            }
+        }
+        Ok(Some(folder))
+    }
+
+    /// Compares a directory, or only one name in it, with the inventory. Returns its subdirectories.
+    async fn compare(
+        &mut self,
+        folder: &Folder,
+        only: Option<NameTag>,
+    ) -> Result<Vec<Folder>, ClientError> {
+        let (inventory, inode) = (self.inventory.clone(), folder.directory.inode);
+        let before = blocking(move || inventory.read(inode)).await?;
+        let connection = self.session.connection();
+        let (revision, time_ms) = (connection.seen.revision(), connection.transport.local_ms());
+        let seen = Sighting { revision, time_ms, retention_ms: self.retention_ms };
+        let (mut after, mut below, mut listed) = (before.clone(), Vec::new(), BTreeSet::new());
+        let mut listing = Listing::of(Arc::clone(&folder.directory), attrs_and_head(), false, PAGE);
+        let mut began = Instant::now();
+        loop {
+            let metadata = &self.session.metadata;
+            let page = match only {
+                Some(tag) => metadata
+                    .look_up_tags(&folder.directory, &[tag])
+                    .await?
+                    .into_iter()
+                    .flatten()
+                    .collect(),
+                None => listing.next_page_of_any(metadata).await?.unwrap_or_default(),
+            };
+            for found in page.iter().filter(|found| found.is_live()) {
+                if before.get(&found.key.tag).is_none_or(|known| known.inode == found.inode()) {
+                    listed.insert(found.key.tag);
+                }
+                below.extend(self.compare_entry(folder, found, seen, &mut after).await?);
+            }
+            if only.is_some() || listing.ended {
+                break;
+            }
+            if let Some(last) = page.last().filter(|_| began.elapsed() > LISTING_AGE_MAX) {
+                listing.resume(Position::default(), Some(last.key.tag));
+                began = Instant::now();
+            }
+        }
+        let is_gone = |tag: &NameTag| !listed.contains(tag) && only.is_none_or(|only| only == *tag);
+        for (tag, record) in before.iter().filter(|(tag, _)| is_gone(tag)) {
+            // A replacement is recorded only once the loss of its predecessor is explained.
+            let replacement =
+                after.insert(*tag, record.clone()).filter(|it| it.inode != record.inode);
+            self.vanished.push(Vanished::new(folder.clone(), *tag, record.clone(), replacement));
+        }
+        if after != before {
+            let inventory = self.inventory.clone();
+            blocking(move || inventory.write(inode, &after)).await?;
+        }
+        self.explain_if_many().await?;
+        Ok(below)
+    }
+
+    async fn compare_entry(
+        &mut self,
+        folder: &Folder,
+        found: &Found,
+        seen: Sighting,
+        records: &mut Records,
+    ) -> Result<Option<Folder>, ClientError> {
+        let (path, inode) = (join(&folder.path, &found.name)?, found.inode());
+        let version = found.head.as_ref().map(|head| (head.leaf.version, head.hash));
+        let known = records.get(&found.key.tag).filter(|known| known.inode == inode);
+        self.report.entries += 1;
+        self.report.new += u64::from(known.is_none());
+        let fate = match (known.and_then(|known| known.version), version) {
+            (Some((seen, hash)), Some((now, current)))
+                if now < seen || now == seen && hash != current =>
+            {
+                self.report.changes.push((path.to_string(), Fate::RolledBack { seen, now }));
+                return Ok(None);
+            }
+            (Some(_), None) => Some(Fate::Inaccessible),
+            _ if found.is_closed() && found.kind() == Kind::Directory => {
+                let inventory = self.inventory.clone();
+                blocking(move || inventory.forget_tree(inode)).await?.then_some(Fate::Inaccessible)
+            }
+            _ => None,
+        };
+        self.report.changes.extend(fate.map(|fate| (path.to_string(), fate)));
+        // An unchanged record is renewed daily, so that a later search of the log starts late.
+        let is_current = |known: &Record| {
+            (known.leaf, known.version) == (found.hash, version)
+                && known.seen.time_ms.abs_diff(seen.time_ms) < DAY_MS
+        };
+        if !known.is_some_and(is_current) {
+            let name =
+                folder.directory.seal_name(&self.session.connection().cluster, inode, &found.name);
+            let record =
+                Record { inode, kind: found.kind(), leaf: found.hash, version, name, seen };
+            records.insert(found.key.tag, record);
+        }
+        let above = || [&folder.above[..], &[found.key]].concat();
+        Ok(found.directory().map(|it| Folder { directory: Arc::clone(it), path, above: above() }))
+    }
+}

@@ -1,0 +1,178 @@
+//! Finds out why entries of the inventory are gone: first from the history of their names, then from the log.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use coffer_model::id::{InodeId, NameTag, PrincipalId};
+use coffer_model::object::{Kind, LeafHash};
+use coffer_model::retention::PurgeTarget;
+use coffer_model::session::CLOCK_SKEW_MS_MAX;
+use coffer_model::time::LogTime;
+use coffer_proto::{NAMES_PER_ENDINGS, QUERIES_PER_READ};
+use futures_util::future::try_join_all;
+
+use super::{Fate, Folder, Verification};
+use crate::file::upload::blocking;
+use crate::local::inventory::Record;
+use crate::metadata::inode::join;
+use crate::types::error::ClientError;
+use crate::types::stat::{Gone, How};
+
+/// A key rotation replaces an entry without ending it. Each one takes another search.
+const ROTATIONS_MAX: usize = 256;
+
+/// An entry of the inventory that the servers do not list.
+pub(super) struct Vanished {
+    folder: Folder,
+    tag: NameTag,
+    record: Record,
+    /// What has its name now.
+    replacement: Option<Record>,
+    /// Its last known leaf, and the log sequence from which to search for the next.
+    leaf: (LeafHash, u64),
+    /// Whether it is still in the history.
+    is_retained: bool,
+    fate: Option<Fate>,
+}
+
+impl Vanished {
+    pub(super) fn new(
+        folder: Folder,
+        tag: NameTag,
+        record: Record,
+        replacement: Option<Record>,
+    ) -> Self {
+        let leaf = (record.leaf, record.seen.revision);
+        Self { folder, tag, record, replacement, leaf, is_retained: false, fate: None }
+    }
+
+    /// Whether a purge of `target` covers it. Guests do not know the directories above a share.
+    fn is_covered_by(&self, target: &PurgeTarget) -> bool {
+        let own = (self.folder.directory.inode, self.tag);
+        let above = self.folder.above.iter().map(|key| (key.directory, key.tag));
+        let mut names = [own].into_iter().chain(above);
+        let top = self.folder.above.first().map_or(own.0, |key| key.directory);
+        match names.find(|(directory, _)| *directory == target.directory) {
+            Some((_, tag)) => target.tag.is_none_or(|purged| purged == tag),
+            None => top != self.folder.directory.vault.home(),
+        }
+    }
+}
+
+impl Verification {
+    pub(super) async fn explain_if_many(&mut self) -> Result<(), ClientError> {
+        if self.vanished.len() >= NAMES_PER_ENDINGS { self.explain().await } else { Ok(()) }
+    }
+
+    /// Decides the fate of every vanished entry, and removes those from the inventory that a user has ended.
+    pub(super) async fn explain(&mut self) -> Result<(), ClientError> {
+        let mut vanished = std::mem::take(&mut self.vanished);
+        for some in vanished.chunks_mut(QUERIES_PER_READ) {
+            try_join_all(some.iter_mut().map(|item| self.look_in_history(item))).await?;
+        }
+        let mut open: Vec<&mut Vanished> =
+            vanished.iter_mut().filter(|it| it.fate.is_none()).collect();
+        for some in open.chunks_mut(NAMES_PER_ENDINGS) {
+            self.search_log(some).await?;
+        }
+        let mut settled = BTreeMap::<InodeId, Vec<_>>::new();
+        for Vanished { folder, tag, record, replacement, fate, .. } in vanished {
+            let (cluster, fate) =
+                (self.session.connection().cluster, fate.unwrap_or(Fate::Missing));
+            let name = folder.directory.open_sealed_name(
+                &cluster,
+                record.inode,
+                &tag,
+                (record.name.0, &record.name.1),
+            );
+            let path = name.and_then(|name| join(&folder.path, &name));
+            let path = path.map_or_else(
+                |_| format!("{}/(inode {})", folder.path, record.inode),
+                |it| it.to_string(),
+            );
+            if !fate.is_violation() {
+                let is_moved = matches!(fate, Fate::Ended(Gone { how: How::Moved, .. }));
+                let tree = (record.kind == Kind::Directory && !is_moved).then_some(record.inode);
+                settled.entry(folder.directory.inode).or_default().push((tag, replacement, tree));
+            }
+            self.report.changes.push((path, fate));
+        }
+        let inventory = self.inventory.clone();
+        blocking(move || {
+            for (directory, names) in settled {
+                let mut records = inventory.read(directory)?;
+                for (tag, replacement, tree) in names {
+                    records.remove(&tag);
+                    records.extend(replacement.map(|record| (tag, record)));
+                    tree.map(|tree| inventory.forget_tree(tree)).transpose()?;
+                }
+                inventory.write(directory, &records)?;
+            }
+            Ok(())
+        })
+        .await
+    }
+
+    async fn look_in_history(&self, item: &mut Vanished) -> Result<(), ClientError> {
+        let history =
+            self.session.metadata.held(&item.folder.directory, item.tag, item.leaf.1).await?;
+        // The name's last entry outlasts a purge.
+        item.is_retained = history.iter().any(|held| held.found.inode() == item.record.inode)
+            && !self.session.metadata.is_purged(item.record.inode).await?;
+        let same = history.into_iter().find(|held| held.found.hash == item.record.leaf);
+        // The history accepts a replacement without an op, for entries from before it was kept.
+        let gone = same.and_then(|held| held.ended).filter(|(_, gone)| gone.how != How::Replaced);
+        item.fate = gone.filter(|_| item.is_retained).map(|(_, gone)| Fate::Ended(gone));
+        Ok(())
+    }
+
+    async fn search_log(&self, items: &mut [&mut Vanished]) -> Result<(), ClientError> {
+        let mut open: Vec<&mut Vanished> = items.iter_mut().map(|item| &mut **item).collect();
+        for _ in 0..ROTATIONS_MAX {
+            let Some(from) = open.iter().map(|item| item.leaf.1).min() else { break };
+            let entry =
+                |it: &&mut Vanished| (it.leaf.0, (Arc::clone(&it.folder.directory), it.tag));
+            let entries = open.iter().map(entry).collect();
+            let found = self.session.metadata.endings(&entries, from).await?;
+            open.retain_mut(|item| match found.replaced.get(&item.leaf.0) {
+                Some((next, gone))
+                    if gone.how == How::Replaced && next.leaf.inode == item.record.inode =>
+                {
+                    item.leaf = (next.hash, next.sequence);
+                    true
+                }
+                Some((_, gone)) => {
+                    item.fate = Some(self.fate_of_ended(item, *gone, &found.purges));
+                    false
+                }
+                None => false,
+            });
+        }
+        Ok(())
+    }
+
+    fn fate_of_ended(
+        &self,
+        item: &Vanished,
+        gone: Gone,
+        purges: &[(PurgeTarget, PrincipalId, LogTime)],
+    ) -> Fate {
+        // What was moved has its history elsewhere.
+        if item.is_retained || gone.how == How::Moved {
+            return Fate::Ended(gone);
+        }
+        let connection = self.session.connection();
+        let owner = item.folder.directory.vault.owner();
+        let is_group = owner.is_some_and(|owner| connection.verifier.founder(owner).is_some());
+        let request = purges.iter().find(|(target, author, at)| {
+            item.is_covered_by(target) && *at >= gone.at && (is_group || Some(*author) == owner)
+        });
+        let age_ms =
+            (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(gone.at.unix_ms());
+        match request {
+            Some((_, author, _)) => Fate::Purged(gone, *author),
+            None if age_ms >= item.record.seen.retention_ms => Fate::Expired(gone),
+            None => Fate::PurgedEarly(gone),
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Warnings about verification, which do not fail the operation during which they arise.
+
+use std::fmt;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::types::error::ClientError;
+
+/// A lasting condition is reported this often.
+const REPEAT_AFTER: Duration = Duration::from_secs(600);
+
+/// A reason to trust answers less than usual.
+#[derive(Clone, Debug)]
+pub enum Warning {
+    /// The cluster does not sign its answers, or a gateway pretends so.
+    Unsigned,
+    /// No second member confirmed an answer.
+    Unconfirmed,
+    /// A check in the background found a contradiction.
+    Contradicted(ClientError),
+}
+
+impl Warning {
+    /// The name in JSON.
+    pub const fn name(&self) -> &'static str {
+        match self {
+            Self::Unsigned => "unsigned",
+            Self::Unconfirmed => "unconfirmed",
+            Self::Contradicted(_) => "contradicted",
+        }
+    }
+
+    /// Passes the warning to the listener, or logs it.
+    pub(crate) fn raise(self) {
+        let mut raised = RAISED.lock().unwrap_or_else(PoisonError::into_inner);
+        raised.retain(|(_, at)| at.elapsed() < REPEAT_AFTER);
+        if raised.iter().any(|(name, _)| *name == self.name()) {
+            return;
+        }
+        raised.push((self.name(), Instant::now()));
+        drop(raised);
+        match LISTENER.get() {
+            Some(listener) => listener(&self),
+            None => tracing::warn!("{self}"),
+        }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unsigned => f.write_str(
+                "this cluster does not sign its answers, so a server could hide files or drop changes unnoticed; ask \
+                 the administrator to upgrade it",
+            ),
+            Self::Unconfirmed => f.write_str(
+                "no second metadata member confirmed the answers; changes will be checked again later (see `coffer \
+                 doctor`)",
+            ),
+            Self::Contradicted(error) => error.fmt(f),
+        }
+    }
+}
+
+static LISTENER: OnceLock<fn(&Warning)> = OnceLock::new();
+static RAISED: Mutex<Vec<(&str, Instant)>> = Mutex::new(Vec::new());
+
+/// Sends this process's warnings to `listener` instead of the log. The first listener stays.
+pub fn on_warning(listener: fn(&Warning)) {
+    LISTENER.get_or_init(|| listener);
+}

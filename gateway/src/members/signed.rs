@@ -1,0 +1,88 @@
+//! Relays `Ask` with its bytes unchanged, and logs it as the call that it wraps.
+
+use bytes::Bytes;
+use coffer_model::answer::Method;
+use coffer_model::encoding::decode;
+use coffer_model::id::MemberId;
+use coffer_proto::ask::{decode_message, response_of};
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::caller::refused_elsewhere;
+use coffer_service::grpc::status::{of_refusal, status};
+use coffer_service::grpc::watch::{name_wrapped, wraps};
+use coffer_service::observe::audit::{Note, note_of, note_outcomes};
+use tonic::{Code, Request, Response, Status};
+
+use super::{Members, directory, id_text};
+
+impl Members {
+    pub(crate) async fn relay(
+        &self,
+        request: Request<pb::AskRequest>,
+    ) -> Result<Response<pb::AskResponse>, Status> {
+        let malformed = |text: &str| status(Code::InvalidArgument, "MALFORMED", text, &[]);
+        let ask = request.get_ref();
+        let method = ask.header().map_err(|error| malformed(&error.to_string()))?.method;
+        if !wraps(&request, method.name()) {
+            return Err(malformed("the `coffer-method` header names a different method"));
+        }
+        let (note, member) = (note_of(&request), ask.member.map(MemberId::from_u64));
+        let passed = match object_of(method, ask.message.clone()) {
+            Some(object) => self.pass_on(request, object)?,
+            None => self.pass_on_any(request)?,
+        };
+        let call = async |channel| {
+            let mut request = passed.request();
+            name_wrapped(&mut request, method.name());
+            directory(channel).ask(request).await
+        };
+        if method == Method::Check {
+            note.routine();
+        }
+        let reply = match member.filter(|_| method == Method::Check) {
+            Some(only) => {
+                let connections = self.connections();
+                let connection = connections.iter().find(|connection| connection.id == only);
+                let reply = match connection {
+                    Some(connection) => contained(call(connection.channel.clone())).await.ok(),
+                    None => None,
+                };
+                // A member that is down has its own alert, and fails no user's call.
+                reply.unwrap_or_else(|| Response::new(pb::AskResponse::default()))
+            }
+            None => self.ask_by(member, |connection| &connection.channel, &call).await?,
+        };
+        note_result(&note, method, reply.get_ref());
+        Ok(reply)
+    }
+}
+
+/// What the audit log says that a read is about; none for the methods that need no session.
+fn object_of(method: Method, message: Bytes) -> Option<String> {
+    let object = match method {
+        Method::Read => decode_message(message)
+            .map(|read: pb::ReadRequest| format!("{} queries", read.queries.len())),
+        Method::List => {
+            decode_message(message).map(|list: pb::ListRequest| id_text(&list.directory))
+        }
+        Method::ListVersions => {
+            decode_message(message).map(|list: pb::ListVersionsRequest| id_text(&list.inode))
+        }
+        Method::Submit | Method::Check => return None,
+    };
+    Some(object.unwrap_or_default())
+}
+
+fn note_result(note: &Note, method: Method, reply: &pb::AskResponse) {
+    if reply.refused {
+        refused_elsewhere();
+        if let Ok(refusal) = decode("refusal", &reply.answer) {
+            note.refused(of_refusal(refusal, &reply.refusal_text));
+        }
+    } else if method == Method::Submit
+        && let Ok(pb::SubmitResponse { outcomes, .. }) = response_of(reply)
+        && note_outcomes(note, &outcomes)
+    {
+        refused_elsewhere();
+    }
+}

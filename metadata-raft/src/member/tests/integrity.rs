@@ -1,0 +1,86 @@
+//! Members compare their logs and their state.
+
+use std::fs;
+
+use super::versions::{open_bare, settled};
+use super::*;
+use crate::raft::divergence::{Comparison, compare, newest};
+use crate::trust_state;
+
+/// Adds a row to the tables of a stopped member.
+fn doctor(group: &TestGroup, number: usize) {
+    let (db, _) = open_bare(&group.configs[number].store_dir());
+    db.put_cf(&db.cf_handle("core.meta").unwrap(), b"doctored", b"row").unwrap();
+}
+
+impl TestGroup {
+    pub(super) fn state_of(&self, number: usize) -> internal_pb::StateStatus {
+        self.running_member(number).context.integrity.status()
+    }
+
+    fn id_of(&self, number: usize) -> u64 {
+        self.running_member(number).me.as_u64()
+    }
+}
+
+/// Proves S79 of docs/semantics.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn altered_tables_are_found_by_the_other_members() {
+    let mut group = TestGroup::running(3).await;
+    for number in 0..3 {
+        settled(&group, number).await;
+    }
+    let view = View::of(&group.running_member(0).store);
+    let mark = newest(&view).unwrap().unwrap();
+    assert_eq!(mark.leaf[..], query::log_root(&view).unwrap(), "a mark covers every entry");
+    assert_eq!(compare(&view, &mark).unwrap(), Comparison::Same);
+    let earlier = internal_pb::LogMark { sequence: mark.sequence - 1, ..mark };
+    assert_eq!(compare(&view, &earlier).unwrap(), Comparison::Other);
+    drop(view);
+
+    group.stop_all().await;
+    doctor(&group, 2);
+    for number in 0..3 {
+        // This makes the daily comparison due.
+        fs::write(group.configs[number].data_dir.join("compared"), "0").unwrap();
+        group.start(number).await.unwrap();
+    }
+    for number in 0..2 {
+        until("the difference", || group.state_of(number).differs_from == [group.id_of(2)]).await;
+    }
+    group.stop_all().await;
+}
+
+/// Proves S79 of docs/semantics.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_only_its_sender_vouches_for_leaves_a_member_unchecked() {
+    let mut group = TestGroup::founded(3).await;
+    group.policy = SHORT_LOG;
+    for number in 0..3 {
+        group.start(number).await.unwrap();
+    }
+    let leader = group.leader().await;
+    let (away, third) = (other_than(leader), other_than(other_than(leader)));
+    let alice = User::registered(&group, leader, "alice").await;
+    let last = group.running_member(away).raft.metrics().borrow().last_log_index.unwrap();
+    group.crash(away).await;
+    group.fill_until_cut(&alice, leader, last + 10, "one").await;
+    group.fill_until_cut(&alice, third, last + 10, "three").await;
+    group.stop_all().await;
+    // Whichever of the two leads next, the other one has a different state.
+    doctor(&group, leader);
+    for number in [leader, third, away] {
+        group.start(number).await.unwrap();
+    }
+    let is_refuted = |it: internal_pb::StateStatus| {
+        it.unchecked_seconds.is_some() && !it.differs_from.is_empty()
+    };
+    until("the difference", || is_refuted(group.state_of(away))).await;
+    group.crash(away).await;
+    group.start(away).await.unwrap();
+    assert!(group.state_of(away).unchecked_seconds.is_some(), "a restart does not clear the mark");
+
+    assert!(trust_state(&group.configs[away].data_dir).unwrap());
+    until("the mark to go", || group.state_of(away).unchecked_seconds.is_none()).await;
+    group.stop_all().await;
+}

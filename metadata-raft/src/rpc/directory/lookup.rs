@@ -1,0 +1,340 @@
+//! Answers `Read`, `List` and `ListVersions` from one view. Apart from tickets and the location of a listing, an answer
+//! depends only on the request and that state, so other members can repeat it: see `ANSWER_FORMAT`.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use coffer_metadata_core::TableError;
+use coffer_metadata_core::query::{self, FoundEntry, QueryError};
+use coffer_metadata_core::retention::has_gap;
+use coffer_model::id::{InodeId, NameTag, PrincipalId};
+use coffer_model::session::SessionProof;
+use coffer_proto::{PAGE_SIZE_MAX, v1 as pb};
+use coffer_service::grpc::status::status_with_retry;
+use coffer_service::observe::audit::Note;
+use tonic::{Code, Status};
+
+use super::listing::{Listing, Listings, Token, snapshot_gone};
+use super::proofs::{Answers, TicketOffice};
+use super::questions::{Question, inode, parse_want};
+use crate::cluster::group::Group;
+use crate::context::authorised;
+use crate::context::status::{invalid, query_refused, store_failed};
+use crate::rpc::acts;
+use crate::storage::store::View;
+
+/// Answers are cut, or refused where they cannot be cut, at about this size.
+pub(crate) const ANSWER_BYTES_MAX: usize = 4 << 20;
+/// A page of versions is cut this much earlier: it is filled in steps.
+const STEP_BYTES: usize = 1 << 20;
+/// The server's choice of a page size.
+const PAGE_SIZE: usize = 256;
+/// Entries, or versions, read from the store at a time while a page is filled.
+const LIST_STEP: usize = 32;
+/// The same where only their hashes are told, which do not fill an answer.
+const DIGEST_STEP: usize = 256;
+
+/// One call that only reads.
+pub(super) struct Lookup {
+    pub(super) group: Arc<Group>,
+    pub(super) listings: Arc<Listings>,
+    pub(super) view: Arc<View>,
+    pub(super) proof: SessionProof,
+    pub(super) note: Note,
+    /// The current state, if the call repeats another member's answer from `view`.
+    pub(super) repeats_in: Option<Arc<View>>,
+}
+
+impl Lookup {
+    fn office(&self, principal: PrincipalId) -> TicketOffice {
+        TicketOffice { group: Arc::clone(&self.group), principal, proof: self.proof.clone() }
+    }
+
+    pub(super) fn read(&self, message: pb::ReadRequest) -> Result<pb::ReadResponse, Status> {
+        let (view, proof, note) = (&*self.view, &self.proof, &self.note);
+        let pb::ReadRequest { queries, min_revision } = message;
+        let questions = Question::parse_all(queries)?;
+        let principal = authorised(view, proof, note)?;
+        let revision = fresh_enough(view, min_revision)?;
+        let office = self.office(principal);
+        let mut answers = Answers::new(view, &office);
+        let mut list = Vec::with_capacity(questions.len());
+        let mut looked_at = Vec::with_capacity(questions.len());
+        for question in questions {
+            let asked = acts::of_question(&question);
+            let answer = question.answer(view, &mut answers);
+            list.push(answer.inspect_err(|_| note.acts(vec![asked.clone()]))?);
+            looked_at.push(answers.take_read().unwrap_or(asked));
+            if answers.bytes() > ANSWER_BYTES_MAX {
+                let text = "the response is too large; send fewer queries per request";
+                return Err(invalid("ANSWER_TOO_LARGE", text));
+            }
+        }
+        note.acts(acts::grouped(looked_at));
+        Ok(pb::ReadResponse {
+            revision,
+            log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
+            proofs: Some(answers.into_proofs()?),
+            answers: list,
+            position: Bytes::new(),
+        })
+    }
+
+    pub(super) fn list(&self, message: &pb::ListRequest) -> Result<pb::ListResponse, Status> {
+        let (view, note) = (&*self.view, &self.note);
+        let token = Token::of(message)?;
+        let directory = inode(&message.directory)?;
+        let page_size = page_size(message.page_size)?;
+        let (want, share) = parse_want(message.want)?;
+        let first_after = match &message.after[..] {
+            [] => None,
+            tag => Some(
+                NameTag::try_from(tag)
+                    .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))?,
+            ),
+        };
+        let principal = match (&self.repeats_in, token) {
+            // The session of a later page may be younger than the listing. If it has ended since, nothing can be compared.
+            (Some(present), Some(_)) => {
+                authorised(&**present, &self.proof, note).map_err(|_| snapshot_gone())?
+            }
+            // The session has to be open now, whatever moment the pages are from.
+            _ => authorised(view, &self.proof, note)?,
+        };
+        let revision = fresh_enough(view, message.min_revision)?;
+        note.acts(vec![acts::list(&directory, &[])]);
+        let office = self.office(principal);
+        let after = token.map_or(first_after, |token| Some(token.after));
+        let mut later = None;
+        let listing = match token.filter(|_| self.repeats_in.is_none()) {
+            None => {
+                let (view, deleted, at) = (Arc::clone(&self.view), message.deleted, message.at);
+                Arc::new(Listing { view, revision, principal, directory, want, deleted, at })
+            }
+            Some(token) => {
+                let listing = self.listings.find(&token)?;
+                let same = listing.principal == principal
+                    && listing.directory == directory
+                    && listing.want == want
+                    && listing.deleted == message.deleted
+                    && listing.at == message.at;
+                if !same {
+                    let text = "the page token belongs to a different listing";
+                    return Err(invalid("PAGE_TOKEN", text));
+                }
+                // Whoever has lost access is given no further page of what was there before.
+                if query::is_denied(view, principal, &directory).map_err(store_failed)? {
+                    return Err(query_refused(QueryError::Denied));
+                }
+                later = Later::of(Arc::clone(&self.view), &listing).map_err(store_failed)?;
+                listing
+            }
+        };
+        let mut answers = Answers::new(&*listing.view, &office);
+        if let Some(later) = &later {
+            answers.tickets_after(later.void_until_ms);
+        }
+        let (mut entries, mut digests, mut read) = (Vec::new(), Vec::new(), Vec::new());
+        let mut purged = 0;
+        let next = if message.digests && message.at == 0 {
+            page(&listing, after, page_size, DIGEST_STEP, |entry| {
+                digests.push(digest(&entry));
+                Ok(false)
+            })?
+        } else {
+            page(&listing, after, page_size, LIST_STEP, |entry| {
+                if let Some(later) = &later
+                    && later.is_lost(&listing.view, &entry)?
+                {
+                    return Err(snapshot_gone());
+                }
+                if entry.is_purged {
+                    purged += 1;
+                    return Ok(false);
+                }
+                if entry.head.is_some() {
+                    read.push(*entry.inode.as_bytes());
+                }
+                entries.push(answers.entry(entry, share)?);
+                Ok(answers.bytes() > ANSWER_BYTES_MAX)
+            })?
+        };
+        let has_gap = has_gap(&*listing.view, &directory, listing.at).map_err(store_failed)?;
+        purged += u32::from(has_gap && after.is_none());
+        if purged > 0 && !message.skip_purged {
+            return Err(query_refused(QueryError::Purged));
+        }
+        if !read.is_empty() {
+            note.acts(vec![match listing.want.to_slot {
+                0 => acts::list(&directory, &read),
+                _ => acts::read_in(&directory, read),
+            }]);
+        }
+        let proofs = answers.into_proofs()?;
+        let next = match (next, token) {
+            (None, _) => String::new(),
+            (Some(after), Some(token)) => Token { after, ..token }.to_string(),
+            (Some(after), None) if self.repeats_in.is_some() => {
+                Token { member: self.group.me, listing: 0, after }.to_string()
+            }
+            (Some(after), None) => self.listings.keep(Arc::clone(&listing), after).to_string(),
+        };
+        Ok(pb::ListResponse {
+            revision: listing.revision,
+            proofs: Some(proofs),
+            entries,
+            next_page_token: next,
+            digests,
+            position: Bytes::new(),
+            at: listing.at,
+            purged,
+        })
+    }
+
+    pub(super) fn versions(
+        &self,
+        message: &pb::ListVersionsRequest,
+    ) -> Result<pb::ListVersionsResponse, Status> {
+        let (view, proof, note) = (&*self.view, &self.proof, &self.note);
+        let file = inode(&message.inode)?;
+        let page_size = page_size(message.page_size)?;
+        let before = parse_versions_token(&file, &message.page_token)?;
+        let principal = authorised(view, proof, note)?;
+        note.acts(vec![acts::act_on("list_versions", Some(&file))]);
+        let revision = fresh_enough(view, message.min_revision)?;
+        let office = self.office(principal);
+        let mut answers = Answers::new(view, &office);
+        let (mut versions, mut before) = (Vec::new(), before);
+        loop {
+            let step = LIST_STEP.min(page_size - versions.len());
+            let (found, next) =
+                query::versions(view, principal, &file, before, step).map_err(query_refused)?;
+            for leaf in found {
+                let log_time_ms = leaf.time.unix_ms();
+                versions.push(pb::Version { head: Some(answers.leaf(leaf)?), log_time_ms });
+            }
+            before = next;
+            let full =
+                versions.len() >= page_size || answers.bytes() > ANSWER_BYTES_MAX - STEP_BYTES;
+            if full || before.is_none() {
+                break;
+            }
+        }
+        Ok(pb::ListVersionsResponse {
+            revision,
+            proofs: Some(answers.into_proofs()?),
+            versions,
+            next_page_token: before.map_or(String::new(), |before| versions_token(&file, before)),
+            position: Bytes::new(),
+        })
+    }
+}
+
+/// The revision of a view, which has to be the caller's highest at least. A confirmed view that is
+/// older means that something acknowledged is gone, or never was; the caller must not be taken back.
+fn fresh_enough(
+    view: &impl coffer_metadata_core::Tables,
+    min_revision: u64,
+) -> Result<u64, Status> {
+    let revision = query::revision(view).map_err(store_failed)?;
+    if revision >= min_revision {
+        return Ok(revision);
+    }
+    let facts = [("revision", revision.to_string()), ("min_revision", min_revision.to_string())];
+    let text = "the client has seen a later revision than the cluster's latest";
+    let retry = std::time::Duration::from_millis(300);
+    Err(status_with_retry(Code::Unavailable, "BEHIND", text, &facts, retry))
+}
+
+/// What has changed since a listing began whose next page is asked for, where the caller has lost access to something.
+struct Later {
+    present: Arc<View>,
+    principal: PrincipalId,
+    void_until_ms: u64,
+}
+
+impl Later {
+    fn of(present: Arc<View>, listing: &Listing) -> Result<Option<Self>, TableError> {
+        let (principal, since) = (listing.principal, query::log_time(&*listing.view)?);
+        if !query::has_lost_since(&*present, &principal, since)? {
+            return Ok(None);
+        }
+        let void_until_ms = query::void_tickets(&*present, &principal)?;
+        Ok(Some(Self { present, principal, void_until_ms }))
+    }
+
+    /// Whether the caller may not see any more what a name led to then.
+    fn is_lost(&self, then: &View, entry: &FoundEntry) -> Result<bool, Status> {
+        let inode = query::inode_of(then, &entry.key).map_err(store_failed)?;
+        let denied = inode.map(|inode| query::is_denied(&*self.present, self.principal, &inode));
+        Ok(denied.transpose().map_err(store_failed)?.unwrap_or(false))
+    }
+}
+
+/// Fills a page; gives what to go on after, if there is more.
+fn page(
+    listing: &Listing,
+    after: Option<NameTag>,
+    page_size: usize,
+    step: usize,
+    mut take: impl FnMut(FoundEntry) -> Result<bool, Status>,
+) -> Result<Option<NameTag>, Status> {
+    let Listing { view, principal, directory, want, deleted, at, .. } = listing;
+    let view = &**view;
+    let (mut taken, mut after) = (0, after);
+    loop {
+        let step = step.min(page_size - taken);
+        let found = match at {
+            0 => query::list(view, *principal, directory, after.as_ref(), step, want, *deleted),
+            at => query::list_at(view, *principal, directory, after.as_ref(), step, want, *at),
+        };
+        let (found, next) = found.map_err(query_refused)?;
+        let is_cut = found.len() < step;
+        let mut found = found.into_iter().peekable();
+        while let Some(entry) = found.next() {
+            let tag = entry.key.tag;
+            taken += 1;
+            if take(entry)? && (found.peek().is_some() || next.is_some()) {
+                return Ok(Some(tag));
+            }
+        }
+        after = next;
+        if taken >= page_size || is_cut || after.is_none() {
+            return Ok(after);
+        }
+    }
+}
+
+fn digest(found: &FoundEntry) -> pb::Digest {
+    let leaves = [Some(&found.entry), found.attrs.as_ref(), found.head.as_ref()];
+    let mut hashes = Vec::with_capacity(leaves.len() * 32);
+    for leaf in leaves.into_iter().flatten() {
+        hashes.extend_from_slice(leaf.hash.as_hash().as_bytes());
+    }
+    pb::Digest { tag: found.key.tag.as_bytes().to_vec().into(), leaves: hashes.into() }
+}
+
+fn page_size(asked: u32) -> Result<usize, Status> {
+    match asked {
+        0 => Ok(PAGE_SIZE),
+        1..=PAGE_SIZE_MAX => Ok(usize::try_from(asked).unwrap_or(PAGE_SIZE)),
+        _ => Err(invalid("PAGE_SIZE", "the page size must be at most 1000")),
+    }
+}
+
+/// Versions are numbered and never change, so their token needs no snapshot: `1.<inode>.<version>`.
+fn versions_token(file: &InodeId, before: u64) -> String {
+    format!("1.{file}.{before}")
+}
+
+fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Status> {
+    if token.is_empty() {
+        return Ok(None);
+    }
+    let refused = || invalid("PAGE_TOKEN", "the page token belongs to a different listing");
+    let rest = token.strip_prefix("1.").ok_or_else(refused)?;
+    let (inode, before) = rest.split_once('.').ok_or_else(refused)?;
+    let before: u64 = before.parse().map_err(|_| refused())?;
+    let same = inode.parse() == Ok(*file) && versions_token(file, before) == token;
+    if same { Ok(Some(before)) } else { Err(refused()) }
+}

@@ -1,0 +1,226 @@
+//! `Ask`: answers a wrapped call, and signs the answer or the refusal together with the request and the head of the log.
+
+use std::sync::atomic::Ordering;
+
+use bytes::Bytes;
+use coffer_metadata_core::query;
+use coffer_metadata_core::state::CORE_VERSION_SIGNED;
+use coffer_model::answer::{self, ANSWER_FORMAT, Logged, Method, Statement};
+use coffer_model::encoding::{Malformed, decode, encode};
+use coffer_model::id::MemberId;
+use coffer_model::session::SessionProof;
+use coffer_proto::ask::{Signable, decode_message, reply_with, response_of};
+use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::{is_retryable, of_refusal, status, to_refusal};
+use coffer_service::grpc::watch::{name_wrapped, wraps};
+use coffer_service::observe::audit::{Note, note_of, note_outcomes};
+use tonic::{Code, Request, Response, Status};
+
+use super::lookup::Lookup;
+use super::{Directory, client};
+use crate::context::status::{invalid, store_failed, tree_failed};
+use crate::context::{MemberContext, Route, reading};
+use crate::storage::store::View;
+
+/// A reply that is not signed yet.
+pub(super) struct Draft {
+    pub(super) reply: pb::AskResponse,
+    /// The revision that was read, where that may not be the current one.
+    pub(super) revision: Option<u64>,
+    pub(super) logged: Option<Logged>,
+    /// False if honest members may answer differently. The statement then has format 0, which nobody compares.
+    is_repeatable: bool,
+}
+
+impl Draft {
+    pub(super) const fn new(reply: pb::AskResponse) -> Self {
+        Self { reply, revision: None, logged: None, is_repeatable: true }
+    }
+
+    fn of_response(response: impl Signable) -> Self {
+        let revision = Some(response.revision());
+        Self { revision, ..Self::new(reply_with(response)) }
+    }
+
+    /// A refusal is signed only if it is final. Otherwise the gateway or the client tries again.
+    fn of_refusal(refusal: Status, note: &Note) -> Result<Self, Status> {
+        if is_retryable(&refusal) || refusal.code() == Code::Internal {
+            return Err(refusal);
+        }
+        let (answer, refusal_text) =
+            (encode(&to_refusal(&refusal)).into(), refusal.message().into());
+        note.refused(refusal);
+        Ok(Self::new(pb::AskResponse { answer, refused: true, refusal_text, ..Default::default() }))
+    }
+
+    /// `view` contains everything that the answer does.
+    pub(super) fn sign(
+        self,
+        context: &MemberContext,
+        request: &answer::Request,
+        view: &View,
+    ) -> Result<pb::AskResponse, Status> {
+        let Self { mut reply, revision, logged, is_repeatable } = self;
+        let current = query::log_head(view).map_err(store_failed)?;
+        let head = match revision.filter(|revision| *revision != current.size) {
+            Some(earlier) => view.head_at(earlier).map_err(tree_failed)?.unwrap_or(current),
+            None => current,
+        };
+        let proof = view.consistency(request.since, head.size).map_err(tree_failed)?;
+        let group = &context.group;
+        let statement = Statement {
+            member: group.me,
+            descriptor: group.descriptor().number,
+            format: if is_repeatable { ANSWER_FORMAT } else { 0 },
+            unchecked_from: context.integrity.unchecked_from(),
+            head,
+            request: request.hash(),
+            answer: answer::answer_hash(reply.refused, &reply.answer),
+            logged,
+        };
+        reply.statement = encode(&statement.sign(&group.cluster(), group.identity.as_ref())).into();
+        reply.consistency = proof.concat().into();
+        Ok(reply)
+    }
+}
+
+impl Lookup {
+    /// Answers an encoded request of a method that only reads.
+    pub(super) fn draft(&self, method: Method, message: Bytes) -> Result<Draft, Status> {
+        let mut is_later_page = false;
+        let answered = match method {
+            Method::Read => self.read(parse(message)?).map(Draft::of_response),
+            Method::List => {
+                let message: pb::ListRequest = parse(message)?;
+                is_later_page = !message.page_token.is_empty();
+                self.list(&message).map(Draft::of_response)
+            }
+            Method::ListVersions => self.versions(&parse(message)?).map(Draft::of_response),
+            Method::Submit | Method::Check => return Err(invalid("INVALID", "not a read")),
+        };
+        answered.or_else(|refusal| {
+            Ok(Draft { is_repeatable: !is_later_page, ..Draft::of_refusal(refusal, &self.note)? })
+        })
+    }
+}
+
+pub(super) fn malformed(error: Malformed) -> Status {
+    invalid("MALFORMED", &error.to_string())
+}
+
+fn parse<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
+    decode_message(message).map_err(malformed)
+}
+
+impl Directory {
+    pub(super) async fn answer_signed(
+        &self,
+        request: Request<pb::AskRequest>,
+    ) -> Result<pb::AskResponse, Status> {
+        self.context.here()?;
+        let (header, message) = (request.get_ref().header(), request.get_ref().message.clone());
+        let (header, note) = (header.map_err(malformed)?, note_of(&request));
+        if header.message != answer::message_hash(&message)
+            || !wraps(&request, header.method.name())
+        {
+            return Err(invalid("MALFORMED", "the request does not match its message or method"));
+        }
+        self.require_signing().await?;
+        let route = match header.method {
+            Method::Submit => self.context.to_leader(&request)?,
+            Method::List => self.route_of_page(&parse(message.clone())?, &request)?,
+            Method::Read | Method::ListVersions | Method::Check => Route::Here,
+        };
+        if let Route::At(member) = route {
+            return self.forward_signed(member, header.method, request).await;
+        }
+        let proof = self.named_session(&request, &header)?;
+        let context = self.context.clone();
+        match header.method {
+            Method::Check => {
+                note.routine();
+                self.cross_check(header, &message, proof.ok()).await
+            }
+            Method::Submit => {
+                let (mut draft, view, revision) =
+                    match self.submit_here(parse(message)?, proof, note.clone()).await {
+                        Ok(response) => {
+                            let revision = response.revision;
+                            (Draft::new(reply_with(response)), self.reads.local(), revision)
+                        }
+                        Err(refusal) => {
+                            let draft = Draft::of_refusal(refusal, &note)?;
+                            (draft, self.view().await?.into_view().0, 0)
+                        }
+                    };
+                reading(move || {
+                    draft.logged = query::logged(&view, revision).map_err(store_failed)?;
+                    draft.sign(&context, &header, &view)
+                })
+                .await
+            }
+            method => {
+                let work = move |lookup: &Lookup| {
+                    lookup.draft(method, message)?.sign(&context, &header, &lookup.view)
+                };
+                self.look_up(proof?, note, work).await
+            }
+        }
+    }
+
+    /// The caller's session, if the request names one. A gateway must not get a signed refusal by withholding or replacing the
+    /// session's proof.
+    fn named_session(
+        &self,
+        request: &Request<pb::AskRequest>,
+        header: &answer::Request,
+    ) -> Result<Result<SessionProof, Status>, Status> {
+        let refused = |text| status(Code::Unauthenticated, "SESSION_REQUIRED", text, &[]);
+        let Some(named) = header.session else {
+            return Ok(Err(refused("this call requires a session; log in first")));
+        };
+        match self.context.proof(request)? {
+            proof if proof.certificate == named => Ok(Ok(proof)),
+            _ => Err(refused("the request names a different session than its proof")),
+        }
+    }
+
+    async fn forward_signed(
+        &self,
+        to: MemberId,
+        method: Method,
+        request: Request<pb::AskRequest>,
+    ) -> Result<pb::AskResponse, Status> {
+        let note = note_of(&request);
+        let call = |to, mut request| async move {
+            name_wrapped(&mut request, method.name());
+            client(to).ask(request).await
+        };
+        let reply = self.context.forward(to, request, call).await.map(Response::into_inner)?;
+        if reply.refused {
+            let refusal = decode("refusal", &reply.answer).map_err(malformed)?;
+            note.refused(of_refusal(refusal, &reply.refusal_text));
+        } else if method == Method::Submit {
+            let response: pb::SubmitResponse = response_of(&reply).map_err(malformed)?;
+            note_outcomes(&note, &response.outcomes);
+        }
+        Ok(reply)
+    }
+
+    /// Fails until the cluster signs. A member that is merely behind must not deny that it does.
+    async fn require_signing(&self) -> Result<(), Status> {
+        if self.is_signing.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let version =
+            |view: View| reading(move || query::core_version(&view).map_err(store_failed));
+        if version(self.reads.local()).await? < CORE_VERSION_SIGNED
+            && version(self.view().await?.into_view().0).await? < CORE_VERSION_SIGNED
+        {
+            let text = "answers are not signed until all members and gateways are upgraded";
+            return Err(status(Code::Unimplemented, "UNSUPPORTED", text, &[]));
+        }
+        self.is_signing.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+}

@@ -1,0 +1,152 @@
+//! What a member knows about the integrity of its state. After it installs a snapshot, it has only the sender's word for
+//! that state, and is **unchecked** until the state matches that of a third member.
+//!
+//! ```text
+//! unchecked = the sender's member ID in hexadecimal; the file exists while the member is unchecked
+//! compared  = the time of the last matching comparison, in ms since the Unix epoch, in decimal
+//! ```
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use coffer_model::id::MemberId;
+use coffer_proto::internal::StateStatus;
+use coffer_service::files::{PRIVATE_FILE, sync_directory, write_atomically};
+use tokio::time::Instant;
+
+use crate::config::store_dir;
+use crate::storage::store::Store;
+
+const UNCHECKED_FILE: &str = "unchecked";
+const COMPARED_FILE: &str = "compared";
+
+/// Makes the member on this volume trust its state without a comparison. Returns whether it was unchecked. The member may be
+/// running.
+pub fn trust_state(data_dir: &Path) -> io::Result<bool> {
+    if !Store::exists(&store_dir(data_dir)) {
+        return Err(io::Error::new(io::ErrorKind::NotFound, "it has no metadata store"));
+    }
+    remove_mark(data_dir)
+}
+
+fn remove_mark(data_dir: &Path) -> io::Result<bool> {
+    match std::fs::remove_file(data_dir.join(UNCHECKED_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        removed => removed.and_then(|()| sync_directory(data_dir)).map(|()| true),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Integrity {
+    dir: PathBuf,
+    /// Whether the cluster was created with one member, whose first snapshots nobody else can vouch for.
+    began_alone: bool,
+    /// The number of snapshots installed. Held while the state and its mark change.
+    installs: Mutex<u64>,
+    known: Mutex<Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    unchecked: Option<(MemberId, Instant)>,
+    differs_from: BTreeSet<MemberId>,
+    compared_ms: u64,
+    of_others: BTreeMap<MemberId, StateStatus>,
+}
+
+fn read<T: FromStr>(path: &Path) -> Option<T> {
+    std::fs::read_to_string(path).ok()?.trim().parse().ok()
+}
+
+impl Integrity {
+    pub(crate) fn open(dir: &Path, began_alone: bool) -> Self {
+        let mark = dir.join(UNCHECKED_FILE);
+        // A damaged mark still counts.
+        let sender = mark.exists().then(|| read(&mark).unwrap_or(MemberId::from_u64(0)));
+        let known = Known {
+            unchecked: sender.map(|sender| (sender, Instant::now())),
+            compared_ms: read(&dir.join(COMPARED_FILE)).unwrap_or(0),
+            ..Known::default()
+        };
+        Self { dir: dir.to_owned(), began_alone, installs: Mutex::new(0), known: Mutex::new(known) }
+    }
+
+    /// Marks the member as unchecked, and then runs `install`. `is_first_of_lone_voter` says that the member has no state
+    /// yet and that the sender is the only voter.
+    pub(crate) fn install<T>(
+        &self,
+        sender: MemberId,
+        is_first_of_lone_voter: bool,
+        install: impl FnOnce() -> T,
+    ) -> io::Result<T> {
+        let mut installs = lock(&self.installs);
+        *installs += 1;
+        if !(self.began_alone && is_first_of_lone_voter) {
+            let mark = self.dir.join(UNCHECKED_FILE);
+            write_atomically(&mark, sender.to_string().as_bytes(), PRIVATE_FILE)?;
+            lock(&self.known).unchecked = Some((sender, Instant::now()));
+        }
+        Ok(install())
+    }
+
+    /// Identifies the state for [`Self::note_comparison`], and notices [`trust_state`]. Blocks.
+    pub(crate) fn begin_comparison(&self) -> u64 {
+        let installs = lock(&self.installs);
+        if !self.dir.join(UNCHECKED_FILE).exists() {
+            lock(&self.known).unchecked = None;
+        }
+        *installs
+    }
+
+    /// Records a comparison with at least one member, unless a snapshot was installed meanwhile. Blocks.
+    pub(crate) fn note_comparison(
+        &self,
+        began: u64,
+        differs_from: BTreeSet<MemberId>,
+        now_ms: u64,
+    ) -> io::Result<()> {
+        let installs = lock(&self.installs);
+        if *installs != began {
+            return Ok(());
+        }
+        if differs_from.is_empty() {
+            remove_mark(&self.dir)?;
+            let compared = self.dir.join(COMPARED_FILE);
+            write_atomically(&compared, now_ms.to_string().as_bytes(), PRIVATE_FILE)?;
+            let mut known = lock(&self.known);
+            (known.unchecked, known.compared_ms) = (None, now_ms);
+        }
+        lock(&self.known).differs_from = differs_from;
+        Ok(())
+    }
+
+    /// The sender of the snapshot, while this member is unchecked.
+    pub(crate) fn unchecked_from(&self) -> Option<MemberId> {
+        lock(&self.known).unchecked.map(|(sender, _)| sender)
+    }
+
+    pub(crate) fn status(&self) -> StateStatus {
+        let known = lock(&self.known);
+        StateStatus {
+            unchecked_seconds: known.unchecked.map(|(_, since)| since.elapsed().as_secs()),
+            differs_from: known.differs_from.iter().map(|member| member.as_u64()).collect(),
+            compared_ms: known.compared_ms,
+        }
+    }
+
+    /// Keeps what another member of the descriptor says about its state.
+    pub(crate) fn note_status_of(&self, member: MemberId, status: StateStatus) {
+        lock(&self.known).of_others.insert(member, status);
+    }
+
+    pub(crate) fn status_of(&self, member: MemberId) -> StateStatus {
+        lock(&self.known).of_others.get(&member).cloned().unwrap_or_default()
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,78 @@
+//! Views of the last minute's revisions, so that this member can repeat another member's answer from exactly the same state.
+//! Every member keeps one per Raft entry, and no view falls inside an entry.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use coffer_metadata_core::{TableError, query};
+use tokio::time::Instant;
+
+use crate::storage::store::{Store, View};
+
+/// Clients check an answer within seconds. Until then, compaction keeps what the view sees.
+const KEPT_FOR: Duration = Duration::from_secs(60);
+/// About 20 MiB, and more than ten seconds of the busiest log.
+const VIEWS_MAX: usize = 1 << 15;
+
+/// The recent views, oldest first.
+#[derive(Debug, Default)]
+pub(crate) struct Recent(Mutex<VecDeque<Kept>>);
+
+#[derive(Debug)]
+struct Kept {
+    revision: u64,
+    since: Instant,
+    view: Arc<View>,
+}
+
+impl Recent {
+    /// Keeps the current state. Only the state machine calls this, between entries.
+    pub(crate) fn keep(&self, store: &Arc<Store>) -> Result<(), TableError> {
+        let revision = query::revision(&**store)?;
+        if self.lock().back().is_none_or(|last| last.revision < revision) {
+            let kept = Kept { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
+            self.lock().push_back(kept);
+            self.sweep();
+        }
+        Ok(())
+    }
+
+    /// Drops the views that were superseded too long ago.
+    pub(crate) fn sweep(&self) {
+        let mut views = self.lock();
+        let expired = views.partition_point(|it| it.since.elapsed() > KEPT_FOR).saturating_sub(1);
+        let count = expired.max(views.len().saturating_sub(VIEWS_MAX));
+        let dropped: Vec<Kept> = views.drain(..count).collect();
+        // Releasing a view takes the database's lock.
+        drop(views);
+        drop(dropped);
+    }
+
+    /// Drops all views, which would keep the tables that a snapshot has replaced.
+    pub(crate) fn clear(&self) {
+        self.lock().clear();
+    }
+
+    /// The latest revision that was kept.
+    pub(crate) fn latest(&self) -> u64 {
+        self.lock().back().map_or(0, |last| last.revision)
+    }
+
+    pub(crate) fn at(&self, revision: u64) -> Option<Arc<View>> {
+        let views = self.lock();
+        let at = views.binary_search_by_key(&revision, |it| it.revision).ok()?;
+        Some(Arc::clone(&views[at].view))
+    }
+
+    /// For at least this long, the log has been longer than `revision`.
+    pub(crate) fn superseded_for(&self, revision: u64) -> Duration {
+        let views = self.lock();
+        let next = views.get(views.partition_point(|it| it.revision <= revision));
+        next.map_or(Duration::ZERO, |next| next.since.elapsed())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
