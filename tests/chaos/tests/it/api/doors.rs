@@ -55,7 +55,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
         "coffer.v1.AdminService",
         &["ChangeDescriptor", "ChangeLayout", "GiveOrder", "FindHome", "ListUsers"],
     ),
-    (Door::Signed, "coffer.v1.DirectoryService", &["Submit"]),
+    (Door::Signed, "coffer.v1.DirectoryService", &["Submit", "Ask"]),
     (Door::Signed, "coffer.v1.FilesService", &["Register", "Login"]),
     (
         Door::Session,
@@ -157,7 +157,7 @@ const DOORS: &[(Door, &str, &[&str])] = &[
     ),
     (Door::Closed, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
     (Door::Closed, "coffer.internal.v1.JoinService", &["FindSeat", "Join"]),
-    (Door::Closed, "coffer.internal.v1.SnapshotService", &["StreamSnapshot"]),
+    (Door::Closed, "coffer.internal.v1.SnapshotService", &["StreamSnapshot", "HashState"]),
 ];
 
 /// Makes a call with an empty message.

@@ -184,11 +184,27 @@ fn a_client_reports_a_cluster_that_was_rolled_back() {
     fs::remove_dir_all(&dir).unwrap();
     fs::rename(&copy, &dir).unwrap();
     cluster.start_again().unwrap();
-    assert_eq!(cluster.run("alice", &["ls", "/alice"]).unwrap().status.code(), Some(10));
+    let refused = cluster.run("alice", &["ls", "/alice"]).unwrap();
+    assert_eq!(refused.status.code(), Some(10));
     let findings = wait_for("the finding", || {
         let findings =
             listed(&json(&cluster, "operator", &["alerts", "--admin-key", &admin(&cluster)]));
         Ok(Some(findings).filter(|findings| !findings.is_empty()))
     });
     assert_eq!(findings.unwrap(), ["rolled_back user alice active"]);
+
+    let message = String::from_utf8(refused.stderr).unwrap();
+    let file = message.split("(evidence: ").nth(1).and_then(|rest| rest.split(')').next());
+    let file = file.unwrap_or_else(|| panic!("{message}"));
+    let proven = json(&cluster, "anybody", &["proof", "show", file]);
+    assert_eq!(proven["suspects"].as_array().unwrap().len(), 3, "{proven}");
+    let mut forged = fs::read(file).unwrap();
+    *forged.last_mut().unwrap() ^= 1;
+    fs::write(file, forged).unwrap();
+    assert_eq!(cluster.run("anybody", &["proof", "show", file]).unwrap().status.code(), Some(11));
+
+    assert_eq!(cluster.run("alice", &["verify", "/alice"]).unwrap().status.code(), Some(10));
+    cluster.coffer("alice", &["proof", "dismiss"]).unwrap();
+    cluster.wait_until_whole("alice").unwrap();
+    assert_eq!(json(&cluster, "alice", &["verify", "/alice"])["confirmed_by_all"], true);
 }

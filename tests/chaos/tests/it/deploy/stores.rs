@@ -125,6 +125,9 @@ fn digits(last: u32) -> String {
 /// Checks the files, versions and trash that every fixture has.
 pub(super) fn check_files(store: &Store) {
     store.coffer("alice", "get -r /alice copy");
+    assert_eq!(store.json("verify /alice")["members"], 3);
+    // This proof needs the part of the log's tree that the earlier release did not keep.
+    assert!(store.coffer("alice", "proof checkpoint --since 1").starts_with("old 1\n"));
     store.reads("alice", "/alice/chunked", &digits(2001));
     let trash = store.json("trash /alice");
     let deleted = |path: &str| trash.as_array().unwrap().iter().find(|item| item["path"] == path);
@@ -164,6 +167,17 @@ fn check_purge(store: &Store) {
     let quota = store.json("quota");
     assert!(quota["version_bytes"] == 0 && quota["trash_bytes"] == 0, "{quota}");
     store.coffer("alice", "check /alice");
+    store.coffer("alice", "verify /alice");
+    wait_for("the members to find their states equal", || {
+        let is_compared = |member: &Value| member["state_compared_ms"].as_u64() > Some(0);
+        Ok(store.json("status")["members"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .all(is_compared)
+            .then_some(()))
+    })
+    .unwrap();
     store.cannot_read("alice", "--version 1 /alice/chunked");
 }
 
@@ -175,6 +189,11 @@ fn a_store_of_core_version_7_opens() {
 #[test]
 fn a_store_of_core_version_8_opens() {
     check_sharing("14f6e99929c3");
+}
+
+#[test]
+fn a_store_of_core_version_9_opens() {
+    check_sharing("f3401c00682e");
 }
 
 fn check_sharing(commit: &str) {

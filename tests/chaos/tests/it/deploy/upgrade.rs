@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use coffer_chaos::{Build, Cluster, PREVIOUS_COMMIT, skip, wait_for};
-use coffer_metadata_core::state::CORE_VERSION_MAX;
+use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SIGNED};
 use serde_json::Value;
 
 use super::stores::{Store, check_files};
@@ -86,6 +86,15 @@ fn progress(done: &AtomicUsize) {
 
 fn core_version(cluster: &Cluster) -> u64 {
     cluster.status("alice").unwrap()["core_version"].as_u64().unwrap()
+}
+
+fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
+    let mut command = Command::new(Build::This.binary().unwrap());
+    let settings = cluster.command("alice", &[]).unwrap();
+    command.envs(settings.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    let output = command.args(["ls", "/alice"]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).contains("does not sign its answers")
 }
 
 /// Everything is there, byte for byte, for clients of both builds.
@@ -182,6 +191,7 @@ fn roll(order: &[&str]) {
     })
     .unwrap();
     leave_history(&cluster);
+    assert!(warns_of_unsigned_answers(&cluster));
     files.extend(with_clients(&cluster, "during", |done| {
         let mut old_members = order.iter().filter(|name| name.starts_with("metadata")).count();
         let replace = |name: &str, build| {
@@ -197,6 +207,12 @@ fn roll(order: &[&str]) {
                 replace(name, Build::Previous);
                 replace(name, Build::This);
             }
+            if order[place + 1..].contains(&"gateway") {
+                assert!(
+                    core_version(&cluster) < CORE_VERSION_SIGNED.into(),
+                    "with {name} replaced"
+                );
+            }
             old_members -= usize::from(name.starts_with("metadata"));
             if old_members > 0 {
                 assert_eq!(core_version(&cluster), PREVIOUS_CORE_VERSION, "with {name} replaced");
@@ -209,6 +225,7 @@ fn roll(order: &[&str]) {
         progress(done);
     }));
     check_all(&cluster, &files);
+    assert!(!warns_of_unsigned_answers(&cluster));
     check_users(&cluster);
     check_history(&cluster);
 
