@@ -121,6 +121,24 @@ groups:
           description: "{{ or $labels.pod $labels.instance }} is {{ $value }} log entries behind."
           runbook: docs/runbooks/CofferMemberBehind.md
           runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferMemberBehind.md'
+      - alert: CofferMembersDisagree
+        expr: max by (namespace, job) (coffer_members_disagreeing) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: Metadata members have different logs or states.
+          description: "A member was restored from a copy, has a damaged store or is compromised."
+          runbook: docs/runbooks/CofferMembersDisagree.md
+          runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferMembersDisagree.md'
+      - alert: CofferStateUnchecked
+        expr: coffer_state_unchecked == 1 or time() - coffer_state_compared_timestamp_seconds > 2 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: A metadata member has not compared its state with the others.
+          description: "The state of {{ or $labels.pod $labels.instance }} comes from a snapshot that nobody has confirmed, or was last compared over two days ago."
+          runbook: docs/runbooks/CofferStateUnchecked.md
+          runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferStateUnchecked.md'
       - alert: CofferCallsFailing
         expr: |
           1 - sum_over_time(coffer:good_calls:rate5m[1h]) / sum_over_time(coffer:calls:rate5m[1h]) > 0.0144
