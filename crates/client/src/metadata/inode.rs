@@ -87,6 +87,22 @@ impl Directory {
         (self.generation, self.secret.seal_name(&context, &random_bytes(), name))
     }
 
+    /// The same with the oldest known key, which servers that were set back still provide.
+    pub(crate) fn seal_name_lastingly(
+        &self,
+        cluster: &ClusterId,
+        inode: InodeId,
+        name: &FileName,
+    ) -> (u32, Vec<u8>) {
+        let Some((generation, secret)) =
+            self.former.iter().min_by_key(|(generation, _)| *generation)
+        else {
+            return self.seal_name(cluster, inode, name);
+        };
+        let context = NameContext { cluster: *cluster, directory: self.inode, inode };
+        (*generation, secret.seal_name(&context, &random_bytes(), name))
+    }
+
     /// Decrypts the name of `inode`, which must have this tag.
     pub(crate) fn open_sealed_name(
         &self,

@@ -93,6 +93,17 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
         ),
         ("path", For::Readers, vec![Query::Path(pb::PathQuery { inode: file.clone() })]),
         (
+            "endings",
+            For::Readers,
+            vec![Query::Endings(pb::EndingsQuery {
+                entries: vec![pb::KnownEntry {
+                    directory: directory.clone(),
+                    leaf: known.record.clone(),
+                }],
+                from: 0,
+            })],
+        ),
+        (
             "vaults_below",
             For::Readers,
             vec![Query::VaultsBelow(pb::VaultsBelowQuery { directory })],

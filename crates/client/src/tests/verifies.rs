@@ -46,7 +46,7 @@ async fn what_users_remove_move_purge_or_let_expire_is_explained() {
     assert!(changes(&world.session, "/ada").await.is_empty());
 
     other.remove(&path("/ada/docs/sub"), true).await.unwrap();
-    let trash = PurgeParts::selected(false, true);
+    let trash = PurgeParts::selected(true, false);
     other.request_purge(&world.user.unlock(), &path("/ada/docs"), trash).await.unwrap();
     world.cluster.pass(HOLD_MS);
     world.cluster.remove_history();
@@ -86,6 +86,7 @@ async fn what_all_members_remove_from_their_tables_is_missing() {
 async fn the_inventory_alone_reveals_an_older_version() {
     let world = world().await;
     let before = world.cluster.snapshot();
+    world.session.rotate_keys(&path("/ada/docs")).await.unwrap();
     world.put("/ada/docs/a", b"two").await;
     world.put("/ada/docs/new", b"new").await;
     assert!(changes(&world.session, "/ada").await.is_empty());

@@ -277,8 +277,11 @@ impl Verification {
                 && known.seen.time_ms.abs_diff(seen.time_ms) < DAY_MS
         };
         if !known.is_some_and(is_current) {
-            let name =
-                folder.directory.seal_name(&self.session.connection().cluster, inode, &found.name);
+            let name = folder.directory.seal_name_lastingly(
+                &self.session.connection().cluster,
+                inode,
+                &found.name,
+            );
             let record =
                 Record { inode, kind: found.kind(), leaf: found.hash, version, name, seen };
             records.insert(found.key.tag, record);

@@ -205,7 +205,7 @@ pub enum ClientError {
     /// A server answered with something older than what was seen before.
     #[error(
         "the server's response is older than one seen before and was discarded: {what}. The cluster may have \
-         been rolled back; contact your administrator. After a deliberate restore, run `coffer proof dismiss`"
+         been rolled back; contact your administrator. After a deliberate restore, see `coffer proof dismiss --help`"
     )]
     RolledBack {
         /// What went backwards.

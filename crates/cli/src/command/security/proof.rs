@@ -41,6 +41,9 @@ pub(crate) enum ProofCommand {
     ///
     /// Forgets the log, the versions and the inventory that this machine has verified for the logged-in user, and the
     /// writes that were lost. Evidence files and pinned keys are kept. Stop mounts and consoles first.
+    ///
+    /// To list what was lost, first run it with --keep-inventory, and then `coffer verify`. Repeat any revocation or
+    /// password change that the rollback has undone.
     Dismiss {
         /// Keep the inventory, so that `coffer verify` can list what was lost
         #[arg(long)]

@@ -113,8 +113,9 @@ impl Members {
     pub(super) async fn read(
         &self,
         session: &Credentials,
-        request: pb::ReadRequest,
+        mut request: pb::ReadRequest,
     ) -> Answered<pb::ReadResponse> {
+        request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::Read, encode_message(&request));
         match self.ask(call).await? {
             Some(reply) => open(reply),
@@ -125,8 +126,9 @@ impl Members {
     pub(super) async fn list(
         &self,
         session: &Credentials,
-        request: pb::ListRequest,
+        mut request: pb::ListRequest,
     ) -> Answered<pb::ListResponse> {
+        request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::List, encode_message(&request));
         match self.ask(Call { is_later_page: !request.page_token.is_empty(), ..call }).await? {
             Some(reply) => open(reply),
@@ -137,8 +139,9 @@ impl Members {
     pub(super) async fn list_versions(
         &self,
         session: &Credentials,
-        request: pb::ListVersionsRequest,
+        mut request: pb::ListVersionsRequest,
     ) -> Answered<pb::ListVersionsResponse> {
+        request.min_revision = self.min_revision(request.min_revision);
         let call = Call::new(Some(session), Method::ListVersions, encode_message(&request));
         match self.ask(call).await? {
             Some(reply) => open(reply),
@@ -302,6 +305,11 @@ impl Members {
             self.catch_up(call.session).await;
         }
         Ok(())
+    }
+
+    /// A member that is asked for a revision that it lacks has the client wait and retry. A signed head shows a rollback at once.
+    fn min_revision(&self, seen: u64) -> u64 {
+        if self.signs() { 0 } else { seen }
     }
 
     fn other_than(&self, avoided: MemberId) -> Option<MemberId> {
