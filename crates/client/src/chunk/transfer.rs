@@ -412,7 +412,7 @@ async fn verify_receipts_once(
     answer: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
     sent: bool,
 ) -> Result<Vec<Result<Option<Stored>, ClientError>>, ClientError> {
-    let (descriptor, cluster) = (connection.descriptors().get(), connection.cluster);
+    let (descriptor, cluster) = (connection.descriptors().for_receipts(), connection.cluster);
     let verified = tokio::task::spawn_blocking(move || {
         let verify = |((id, length), stored): &((ChunkId, u32), pb::Stored)| {
             if stored.receipts.is_empty() && !sent {

@@ -389,3 +389,17 @@ async fn sync_deletes_a_local_file_only_if_two_members_say_that_it_is_gone() {
     pull().await.unwrap();
     assert!(!local.join("file").exists() && local.join("stays").exists());
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_receipts_of_a_removed_node_count_for_a_minute() {
+    let (world, _) = world().await;
+    let descriptors = world.session.connection().descriptors();
+    let mut next = Descriptor::clone(&descriptors.get());
+    next.number += 1;
+    next.nodes.remove(0);
+    descriptors.learn(next, Vec::new());
+    world.put("/ada/early", &noise(5000, 1)).await;
+    tokio::time::advance(Duration::from_secs(61)).await;
+    let late = world.try_put("/ada/late", &noise(5000, 2), &PutOptions::standard()).await;
+    assert!(matches!(late, Err(ClientError::Tampered { .. })), "{late:?}");
+}

@@ -1,14 +1,19 @@
 //! The chain of descriptors that a session has followed.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, SignedDescriptor};
+use coffer_model::descriptor::{Descriptor, SignedDescriptor, StorageNode};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_model::signing::PublicKey;
+use tokio::time::Instant;
 
 use crate::transport::pinning::Pinned;
 use crate::transport::{Transport, pinning};
 use crate::types::error::ClientError;
+
+/// Uploads that are in flight, or routed by an older layout, still reach a storage node after its removal.
+const LEAVING_FOR: Duration = Duration::from_secs(60);
 
 pub(crate) struct Descriptors {
     transport: Arc<dyn Transport>,
@@ -16,16 +21,35 @@ pub(crate) struct Descriptors {
     first: SignedDescriptor,
     /// The latest descriptor, and the signed ones that lead to it.
     known: RwLock<(Arc<Descriptor>, Vec<Vec<u8>>)>,
+    /// Removed storage nodes, and when this session learnt of that.
+    leaving: Mutex<Vec<(StorageNode, Instant)>>,
 }
 
 impl Descriptors {
     pub(super) fn new(transport: Arc<dyn Transport>, pinned: &Pinned) -> Result<Self, ClientError> {
         let known = RwLock::new((Arc::new(pinned.descriptor()?), pinned.successors.clone()));
-        Ok(Self { transport, cluster: pinned.cluster, first: pinned.descriptor.clone(), known })
+        Ok(Self {
+            transport,
+            cluster: pinned.cluster,
+            first: pinned.descriptor.clone(),
+            known,
+            leaving: Mutex::default(),
+        })
     }
 
     pub(crate) fn get(&self) -> Arc<Descriptor> {
         Arc::clone(&self.read().0)
+    }
+
+    /// The latest descriptor with the storage nodes that have just left it, whose receipts are still valid.
+    pub(crate) fn for_receipts(&self) -> Arc<Descriptor> {
+        let mut descriptor = self.get();
+        let mut leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
+        leaving.retain(|(_, since)| since.elapsed() < LEAVING_FOR);
+        for (node, _) in leaving.iter() {
+            Arc::make_mut(&mut descriptor).nodes.push(node.clone());
+        }
+        descriptor
     }
 
     pub(super) fn chain(&self) -> (SignedDescriptor, Vec<Vec<u8>>) {
@@ -61,6 +85,9 @@ impl Descriptors {
     pub(crate) fn learn(&self, latest: Descriptor, signed: Vec<Vec<u8>>) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         if latest.number > known.0.number {
+            let removed = known.0.nodes.iter().filter(|node| latest.node_key(node.id).is_none());
+            let mut leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
+            leaving.extend(removed.map(|node| (node.clone(), Instant::now())));
             known.0 = Arc::new(latest);
             known.1.extend(signed);
         }
