@@ -104,7 +104,7 @@ impl MemberContext {
         }
     }
 
-    /// The latest core version that this member can put in force now.
+    /// The latest core version that this member can activate now.
     pub(crate) async fn core_version_max(&self, view: View) -> Result<u32, Status> {
         let are_gone = self.old_gateways.are_gone();
         reading(move || {

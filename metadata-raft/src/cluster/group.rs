@@ -22,7 +22,7 @@ use crate::config::Config;
 pub const ROLE: &str = coffer_join::volume::METADATA;
 /// A storage node's role, as it stands in its certificate.
 pub(crate) const STORAGE_ROLE: &str = "storage";
-/// A gateway's role, as it stands in its certificate.
+/// The role in a gateway's certificate.
 pub(crate) const GATEWAY_ROLE: &str = "gateway";
 /// A descriptor or a layout longer than this is not one.
 const FILE_BYTES_MAX: u64 = 16 << 20;

@@ -2,7 +2,8 @@
 //!
 //! A volume that was put back from a copy, and a group that was founded once more from the same records, have a log of
 //! their own, with the same numbers as the one that others have followed. A **mark** is the number of one entry and
-//! the root of the log up to it; before core version 10, the entry's leaf hash. The log is never cut, so whoever's log is as long can check any mark. Members compare their newest
+//! the root of the log up to it; before core version 10, the entry's leaf hash. The log is never truncated, so any process
+//! whose log is as long can check a mark. Members compare their newest
 //! entries before one takes anything from the other in Raft's name, and again with each greeting; storage nodes send
 //! the newest mark they were told with each report.
 

@@ -54,7 +54,7 @@ pub(crate) struct Directory {
     pub(crate) listings: Arc<Listings>,
     pub(crate) positions: Arc<Positions>,
     pub(crate) recent: Arc<Recent>,
-    /// Set once signed answers are known to be in force.
+    /// Set once signed answers are known to be enabled.
     pub(crate) is_signing: Arc<AtomicBool>,
 }
 

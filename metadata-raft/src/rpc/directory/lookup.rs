@@ -122,7 +122,7 @@ impl Lookup {
                     let text = "the page token belongs to a different listing";
                     return Err(invalid("PAGE_TOKEN", text));
                 }
-                // Whoever has lost access is given no further page of what was there before.
+                // A caller who has lost access gets no further page.
                 if query::is_denied(view, principal, &directory).map_err(store_failed)? {
                     return Err(query_refused(QueryError::Denied));
                 }
@@ -231,7 +231,7 @@ impl Lookup {
 }
 
 /// The revision of a view, which has to be the caller's highest at least. A confirmed view that is
-/// older means that something acknowledged is gone, or never was; the caller must not be taken back.
+/// older means that an acknowledged write was lost or never committed, so the read fails.
 fn fresh_enough(
     view: &impl coffer_metadata_core::Tables,
     min_revision: u64,
@@ -271,7 +271,7 @@ impl Later {
     }
 }
 
-/// Fills a page; gives what to go on after, if there is more.
+/// Fills a page, and returns the cursor of the next one, if any.
 fn page(
     listing: &Listing,
     after: Option<NameTag>,

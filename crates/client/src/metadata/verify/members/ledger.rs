@@ -71,7 +71,7 @@ impl Item {
 pub(super) struct Doubt {
     /// One was contradicted, and confirmed by nobody.
     pub(super) refuted: Option<ClientError>,
-    /// One can no longer be checked.
+    /// One has become too old to check.
     pub(super) is_lost: bool,
     /// One was not confirmed by every other member.
     pub(super) is_partial: bool,
