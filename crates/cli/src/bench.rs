@@ -24,6 +24,7 @@ use listing::ListingArgs;
 use many::ManyArgs;
 use repair::RepairArgs;
 use sharing::SharingArgs;
+use signing::SigningArgs;
 use table::Table;
 use works::Works;
 
@@ -38,6 +39,7 @@ mod noise;
 mod processes;
 mod repair;
 mod sharing;
+mod signing;
 mod table;
 mod works;
 
@@ -62,6 +64,8 @@ pub(crate) enum BenchCommand {
     Failover(FailoverArgs),
     /// Measure repair throughput and client latency after losing a storage node
     Repair(RepairArgs),
+    /// Measure the CPU time that signed answers and cross-checks add
+    Signing(SigningArgs),
 }
 
 /// `coffer bench`
@@ -179,6 +183,10 @@ async fn measure_one(
         }
         BenchCommand::Repair(args) => {
             let measured = repair::measure(args, folder, cluster).await?;
+            (measured.json(), measured.text())
+        }
+        BenchCommand::Signing(args) => {
+            let measured = signing::measure(args, folder, cluster).await?;
             (measured.json(), measured.text())
         }
     })

@@ -303,7 +303,7 @@ fn milliseconds(took: Duration) -> f64 {
 }
 
 /// Does something `count` times, so many at once, and gives how long each took, in milliseconds.
-async fn each<F>(
+pub(super) async fn each<F>(
     count: u32,
     at_once: u32,
     operation: impl Fn(u32) -> F + Send + Sync + 'static,
@@ -340,7 +340,7 @@ where
     Ok(latencies)
 }
 
-async fn read_whole(session: &Session, file: &RemotePath, bytes: usize) -> Result<()> {
+pub(super) async fn read_whole(session: &Session, file: &RemotePath, bytes: usize) -> Result<()> {
     let mut reader = session.open(file, None).await?;
     let mut found = 0;
     while let Some(piece) = reader.next().await? {

@@ -2,6 +2,7 @@
 //! a new machine insist on signatures.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use coffer_crypto::keyring::{KeyringWrap, SealedKeyring};
 use coffer_crypto::sign::IdentityKey;
@@ -19,6 +20,14 @@ impl Engine {
     /// Rejects unsigned answers, even if neither this machine nor the user's keyring knows that the cluster signs.
     pub fn require_signed_answers(&self) {
         self.pin.require();
+    }
+
+    /// Uses the unsigned calls of earlier releases for a day, as the baseline of a benchmark. Has no effect if this machine or
+    /// the user's keyring knows that the cluster signs.
+    #[must_use]
+    pub fn without_signed_answers(self) -> Self {
+        self.pin.stop_asking(Duration::from_secs(86_400));
+        self
     }
 
     /// The current checkpoint, with a consistency proof from the log size `since`.

@@ -19,6 +19,7 @@ pub(crate) struct SigningPin {
     path: Option<PathBuf>,
     is_required: AtomicBool,
     is_pinned: AtomicBool,
+    /// Until when signed answers are not asked for.
     unsupported: Mutex<Option<Instant>>,
 }
 
@@ -52,13 +53,18 @@ impl SigningPin {
     }
 
     pub(crate) fn note_unsupported(&self) {
-        *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        self.stop_asking(ASK_AGAIN_AFTER);
+    }
+
+    /// Has no effect once signed answers are required.
+    pub(crate) fn stop_asking(&self, pause: Duration) {
+        let until = (!self.is_required()).then(|| Instant::now() + pause);
+        *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner) = until;
     }
 
     /// Whether the cluster has just said that it does not sign, and may say so.
     pub(crate) fn is_unsupported(&self) -> bool {
-        let said = *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner);
-        !self.is_required.load(Ordering::Relaxed)
-            && said.is_some_and(|at| at.elapsed() < ASK_AGAIN_AFTER)
+        let until = *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner);
+        !self.is_required.load(Ordering::Relaxed) && until.is_some_and(|it| Instant::now() < it)
     }
 }

@@ -39,6 +39,11 @@ impl Session {
         connection.members.finish(Some(&connection.login().credentials)).await
     }
 
+    /// Whether unsigned answers are rejected.
+    pub fn has_signed_answers(&self) -> bool {
+        self.connection().members.signs()
+    }
+
     /// Takes the contradiction that a round in the background has found, if there is one.
     pub fn take_contradiction(&self) -> Option<ClientError> {
         self.connection().members.take_alarm()
