@@ -172,19 +172,27 @@ impl Files {
         }
     }
 
+    /// Fails if an earlier answer to the session was false: the next call is the first chance to say so.
+    async fn session_of<M>(
+        &self,
+        request: &Request<M>,
+        bytes: usize,
+    ) -> Result<(CertificateHash, Session), Status> {
+        let (hash, session) = self.sessions.of(request, bytes, &self.limits).await?;
+        session.take_contradiction().map_or(Ok((hash, session)), |error| Err(refusal(&error)))
+    }
+
     /// Finds the session of a call, and room for it, when it is its turn.
     async fn admit<M: Message>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let bytes = request.get_ref().encoded_len();
-        let (hash, session) = self.sessions.of(&request, bytes, &self.limits).await?;
-        // An earlier answer was false. The next call is the first chance to say so.
-        session.take_contradiction().map_or(Ok(()), |error| Err(refusal(&error)))?;
+        let (hash, session) = self.session_of(&request, bytes).await?;
         let place = self.limits.calls.wait(session.principal(), bytes).await?;
         Ok(Call { hash, session, place, message: request.into_inner() })
     }
 
     /// Finds the session of a call that takes as long as a stream, and room for it, if there is some.
     async fn admit_stream<M>(&self, request: Request<M>) -> Result<Call<M>, Status> {
-        let (hash, session) = self.sessions.of(&request, 0, &self.limits).await?;
+        let (hash, session) = self.session_of(&request, 0).await?;
         let place = self.limits.streams.enter(session.principal())?;
         Ok(Call { hash, session, place, message: request.into_inner() })
     }
