@@ -67,6 +67,7 @@ type Tamper<T> = Mutex<Option<Box<dyn FnMut(&mut T) + Send>>>;
 pub(crate) struct FakeCluster {
     pub(crate) cluster: ClusterId,
     descriptor: SignedDescriptor,
+    administrator: IdentityKey,
     members: Vec<IdentityKey>,
     /// None for a cluster that does not sign its answers.
     signing: Option<signing::Signing>,
@@ -167,6 +168,7 @@ impl FakeCluster {
         let fake = Arc::new(Self {
             cluster,
             descriptor,
+            administrator,
             members,
             signing,
             nodes,

@@ -2,6 +2,8 @@
 
 use coffer_metadata_core::retention::{Scan, pending_requests, unfinished};
 use coffer_metadata_core::{Command, query};
+use coffer_model::log::SystemOp;
+use coffer_model::order::{Decision, Order};
 use coffer_model::retention::DAY_MS;
 
 use super::{FakeCluster, TestUser};
@@ -24,6 +26,13 @@ impl FakeCluster {
         while self.now_ms() < end {
             self.tick(end.min(self.now_ms() + DAY_MS));
         }
+    }
+
+    /// The administrator's first order.
+    pub(crate) fn order(&self, what: Decision) {
+        let (order, signatures) =
+            Order { number: 1, what }.sign(&self.cluster, &[&self.administrator]);
+        self.apply(Command::System(SystemOp::Order { order, signatures }));
     }
 
     /// Removes all history that is due, and the chunks that nothing references then.

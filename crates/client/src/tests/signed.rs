@@ -403,3 +403,22 @@ async fn the_receipts_of_a_removed_node_count_for_a_minute() {
     let late = world.try_put("/ada/late", &noise(5000, 2), &PutOptions::standard()).await;
     assert!(matches!(late, Err(ClientError::Tampered { .. })), "{late:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_answer_of_a_former_member_counts_only_once_a_current_one_confirms_it() {
+    let (world, _) = world().await;
+    let descriptors = world.session.connection().descriptors();
+    let mut next = Descriptor::clone(&descriptors.get());
+    next.number += 1;
+    next.members.remove(0);
+    descriptors.learn(next, Vec::new());
+    assert_eq!(world.get("/ada/docs/file").await.unwrap(), b"one");
+
+    world.cluster.set_gateway(without_checks);
+    let unconfirmed = world.get("/ada/docs/file").await;
+    assert!(matches!(unconfirmed, Err(ClientError::Unavailable { .. })), "{unconfirmed:?}");
+    world.cluster.set_gateway(honest);
+    hide_files(&world);
+    let hidden = world.session.list(&path("/ada/docs"), false).await;
+    assert!(matches!(hidden, Err(ClientError::Tampered { .. })), "{hidden:?}");
+}

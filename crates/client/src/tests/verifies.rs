@@ -2,7 +2,7 @@
 
 use coffer_metadata_core::{Overlay, Table, Tables};
 use coffer_model::object::Role;
-use coffer_model::order::RETENTION_MS;
+use coffer_model::order::{Decision, RETENTION_MS};
 use coffer_model::retention::{DAY_MS, HOLD_MS, PurgeParts};
 use tonic::Status;
 
@@ -80,6 +80,16 @@ async fn what_all_members_remove_from_their_tables_is_missing() {
     for _ in 0..2 {
         assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/a Missing"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn history_that_is_purged_before_the_known_retention_period_is_reported() {
+    let world = world().await;
+    world.session.remove(&path("/ada/docs/a"), false).await.unwrap();
+    world.cluster.order(Decision::Retention { ms: DAY_MS });
+    world.cluster.pass(2 * DAY_MS);
+    world.cluster.remove_history();
+    assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/a PurgedEarly"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -80,7 +80,21 @@ async fn a_snapshot_that_only_its_sender_vouches_for_leaves_a_member_unchecked()
     group.start(away).await.unwrap();
     assert!(group.state_of(away).unchecked_seconds.is_some(), "a restart does not clear the mark");
 
+    // The other follower is given the same snapshot. Two copies of one member's word confirm nothing.
+    let sender = group.leader().await;
+    let other = leader + third - sender;
+    let last = group.running_member(other).raft.metrics().borrow().last_log_index.unwrap();
+    group.crash(other).await;
+    group.fill_until_cut(&alice, sender, last + 10, "seventeen").await;
+    group.start(other).await.unwrap();
+    group.assert_same_state(away, other).await;
+    let has_tried = || group.state_of(other).unchecked_seconds.expect("it is unchecked") >= 4;
+    until("a comparison", has_tried).await;
+    assert!(group.state_of(away).unchecked_seconds.is_some());
+
     assert!(trust_state(&group.configs[away].data_dir).unwrap());
-    until("the mark to go", || group.state_of(away).unchecked_seconds.is_none()).await;
+    for member in [away, other] {
+        until("the mark to go", || group.state_of(member).unchecked_seconds.is_none()).await;
+    }
     group.stop_all().await;
 }

@@ -26,6 +26,7 @@ mod cli {
     mod bad_input;
     mod command_line;
     mod everyday;
+    mod false_answers;
     mod mount;
     mod one_process;
     mod orders;

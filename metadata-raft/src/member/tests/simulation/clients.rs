@@ -278,7 +278,7 @@ pub(super) struct Client {
     /// What it believes of the names.
     believes: BTreeMap<usize, Option<Standing>>,
     records: Vec<Record>,
-    /// Every other client asks for signed answers.
+    /// For a client that asks for signed answers.
     auditor: Option<Auditor>,
 }
 
@@ -308,7 +308,7 @@ impl Client {
             seen: 0,
             believes: BTreeMap::new(),
             records: Vec::new(),
-            auditor: (number % 2 == 1).then(|| Auditor::new(account.sessions[number].1.hash())),
+            auditor: None,
         }
     }
 
@@ -325,6 +325,8 @@ impl Client {
 
     /// Does what there is to do, but for what is left out; gives what it did and saw.
     pub(super) async fn work(mut self, length: Length, left_out: BTreeSet<usize>) -> Vec<Record> {
+        let session = self.account.sessions[self.number].1.hash();
+        self.auditor = (length.all_audit || self.number % 2 == 1).then(|| Auditor::new(session));
         let mut all = self.numbers.clone();
         for round in 0..length.rounds {
             // Numbers of its own, so that leaving one out does not change the others.

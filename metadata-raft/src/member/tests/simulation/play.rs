@@ -23,8 +23,6 @@ use crate::storage::store::{Meta, View, all_rows};
 use crate::storage::truncation::LogPolicy;
 use crate::storage::types::LogId;
 
-/// How long a run may take in simulated time; what takes longer is stuck.
-const RUN_MAX: Duration = Duration::from_secs(100);
 /// With a flaw a run may get stuck for good, which is not waited for.
 const FLAWED_RUN_MAX: Duration = Duration::from_secs(30);
 /// How long the group may take to be formed, and to agree once there are no more faults.
@@ -49,6 +47,10 @@ pub(super) struct Length {
     pub(super) gap_ms_max: u64,
     /// How often administrators change the group, at most.
     pub(super) changes_max: u64,
+    /// How long a run may take in simulated time; what takes longer is stuck.
+    pub(super) time_max: Duration,
+    /// Whether all clients ask for signed answers, or every other one.
+    pub(super) all_audit: bool,
 }
 
 impl Length {
@@ -61,6 +63,20 @@ impl Length {
         lasts_ms_max: 4000,
         gap_ms_max: 2500,
         changes_max: 2,
+        time_max: Duration::from_secs(100),
+        all_audit: false,
+    };
+    /// Thousands of cross-checked operations, with faults throughout.
+    pub(super) const BUSY: Self = Self {
+        name: "busy",
+        rounds: 400,
+        think_ms_max: 10,
+        faults_min: 20,
+        faults_max: 30,
+        gap_ms_max: 5000,
+        time_max: Duration::from_secs(400),
+        all_audit: true,
+        ..Self::LONG
     };
     /// So short that thousands can be run.
     pub(super) const SHORT: Self = Self {
@@ -72,6 +88,7 @@ impl Length {
         lasts_ms_max: 1000,
         gap_ms_max: 400,
         changes_max: 1,
+        ..Self::LONG
     };
 }
 
@@ -175,7 +192,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
             changes: 0,
             rows: Rows::new(),
         };
-        let run_max = if flaw.is_some() { FLAWED_RUN_MAX } else { RUN_MAX };
+        let run_max = if flaw.is_some() { FLAWED_RUN_MAX } else { script.length.time_max };
         let ended = timeout(run_max, run.go(files, &mut numbers, script)).await;
         let mut wrong = std::mem::take(&mut *simulation.wrong.lock().unwrap());
         match ended {

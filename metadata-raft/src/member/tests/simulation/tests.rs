@@ -66,9 +66,25 @@ fn tell(files: &Files, script: &Script, verdict: Verdict) {
 /// told is compared with the log the members agree on, and as a history with real time.
 #[test]
 fn what_clients_were_told_holds_whatever_the_network_does() {
+    let (count, met) = play_seeds(SEEDS, script, "group");
+    // One seed need not have all of them.
+    let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
+    assert!(!is_mild, "something never happened: {met:?}");
+}
+
+/// Goal: no fault makes honest members contradict each other, so a client raises no false alarm.
+/// Method: long runs in which every client checks every answer with a second member.
+#[test]
+fn honest_members_never_contradict_each_other() {
+    let (count, _) = play_seeds(1, |seed| Script::of(seed, Length::BUSY), "answers");
+    assert!(CONFIRMED.get() > count * 500, "only {} answers were confirmed", CONFIRMED.get());
+}
+
+/// Fails if a seed does. Returns the number of seeds, and how often each kind of event occurred.
+fn play_seeds(default: u64, script: fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::founded();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
-    let all = seeds(SEEDS);
+    let all = seeds(default);
     let is_watched = is_asked();
     for seed in all.clone() {
         let script = script(seed);
@@ -98,15 +114,13 @@ fn what_clients_were_told_holds_whatever_the_network_does() {
         tell(&files, &script, verdict);
     }
     for seed in &seeds {
-        println!("to play it again: COFFER_SEED={seed} scripts/soak 1 group");
+        println!("to play it again: COFFER_SEED={seed} scripts/soak 1 {soak}");
     }
     let count = all.end - all.start;
     println!("{} passed, {} failed", count - seeds.len() as u64, seeds.len());
     println!("{operations} operations, {} answers confirmed by a second member", CONFIRMED.get());
     assert!(seeds.is_empty(), "run again with COFFER_SEED={}", seeds[0]);
-    // One seed need not have all of them.
-    let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
-    assert!(!is_mild, "something never happened: {met:?}");
+    (count, met)
 }
 
 /// Proves S6, S19 of docs/semantics.md.

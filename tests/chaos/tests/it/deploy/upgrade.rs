@@ -1,11 +1,11 @@
 //! One build takes the place of another, process by process, while people work.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use coffer_chaos::{Build, Cluster, PREVIOUS_COMMIT, skip, wait_for};
+use coffer_chaos::{Build, Cluster, PREVIOUS_COMMIT, password, skip, wait_for};
 use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SIGNED};
 use serde_json::Value;
 
@@ -88,11 +88,23 @@ fn core_version(cluster: &Cluster) -> u64 {
     cluster.status("alice").unwrap()["core_version"].as_u64().unwrap()
 }
 
-fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
+/// Runs this build with Alice's password, on the machine of this name.
+fn run_on(cluster: &Cluster, machine: &str, args: &[&str]) -> Output {
     let mut command = Command::new(Build::This.binary().unwrap());
-    let settings = cluster.command("alice", &[]).unwrap();
+    let settings = cluster.command(machine, &[]).unwrap();
     command.envs(settings.get_envs().filter_map(|(name, value)| Some((name, value?))));
-    let output = command.args(["ls", "/alice"]).output().unwrap();
+    command.env("COFFER_PASSWORD", password("alice")).args(args).output().unwrap()
+}
+
+fn insists_on_signed_answers(cluster: &Cluster, new_machine: &str, flags: &[&str]) {
+    let output = run_on(cluster, new_machine, &[&["login", "alice"], flags].concat());
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(10), "{message}");
+    assert!(message.contains("signed answers are required"), "{message}");
+}
+
+fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
+    let output = run_on(cluster, "alice", &["ls", "/alice"]);
     assert!(output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stderr).contains("does not sign its answers")
 }
@@ -192,6 +204,7 @@ fn roll(order: &[&str]) {
     .unwrap();
     leave_history(&cluster);
     assert!(warns_of_unsigned_answers(&cluster));
+    insists_on_signed_answers(&cluster, "laptop", &["--require-signed"]);
     files.extend(with_clients(&cluster, "during", |done| {
         let mut old_members = order.iter().filter(|name| name.starts_with("metadata")).count();
         let replace = |name: &str, build| {
@@ -228,6 +241,13 @@ fn roll(order: &[&str]) {
     assert!(!warns_of_unsigned_answers(&cluster));
     check_users(&cluster);
     check_history(&cluster);
+
+    // A login marks the keyring. After that, a gateway cannot tell a new machine that the cluster does not sign.
+    assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
+    cluster.stop_process("gateway").unwrap();
+    cluster.start_process("gateway", Build::Previous).unwrap();
+    wait_for("the gateway", || Ok(cluster.serves("gateway").then_some(()))).unwrap();
+    insists_on_signed_answers(&cluster, "desktop", &[]);
 
     // And all of it once more, from the disks alone.
     cluster.stop().unwrap();

@@ -1,0 +1,77 @@
+//! A real member whose tables were altered gives false answers and signs them with its own key. Every kind of client notices.
+
+use std::fs;
+
+use coffer_chaos::mount::Mount;
+use coffer_chaos::{Build, Cluster, wait_for};
+use coffer_proto::v1 as pb;
+use tonic::{Code, Status};
+
+use crate::api::encrypted::channel;
+use crate::api::files::{files, get, login, put, reason, register, with_token};
+
+/// Removes every name from the tables of one member, and leaves its log alone.
+fn hide_all_names(cluster: &Cluster, member: &str) {
+    cluster.stop_process(member).unwrap();
+    let (store, options) = (cluster.cluster_dir().join(member).join("raft"), <_>::default());
+    let tables = rocksdb::DB::list_cf(&options, &store).unwrap();
+    let db = rocksdb::DB::open_cf(&options, &store, tables).unwrap();
+    db.delete_range_cf(&db.cf_handle("core.entries").unwrap(), &[0][..], &[u8::MAX; 64]).unwrap();
+    drop(db);
+    cluster.start_process(member, Build::This).unwrap();
+    cluster.wait_until_whole("alice").unwrap();
+}
+
+/// Repeats a call until it fails for a contradiction. Until then it may be given either answer.
+fn until_tampered(mut call: impl FnMut() -> Result<(), Status>) {
+    let failure = wait_for("a call to fail", || {
+        Ok(call().err().filter(|status| status.code() != Code::NotFound))
+    });
+    let failure = failure.unwrap();
+    assert_eq!((failure.code(), reason(&failure).as_str()), (Code::DataLoss, "DATA_TAMPERED"));
+}
+
+/// Proves S76 of docs/semantics.md.
+#[test]
+fn commands_the_files_api_and_the_mount_report_a_member_that_hides_files() {
+    let (cluster, runtime) = (Cluster::start().unwrap(), tokio::runtime::Runtime::new().unwrap());
+    let local = cluster.work_dir().unwrap().join("file");
+    fs::write(&local, "content").unwrap();
+    cluster.coffer("alice", &["register", "alice"]).unwrap();
+    cluster.coffer("alice", &["put", local.to_str().unwrap(), "/alice/file"]).unwrap();
+    let channel = runtime.block_on(async { channel(&cluster, &cluster.address) });
+    let token = runtime.block_on(register(&channel, "bob"));
+    runtime.block_on(put(&channel, &token, "/bob/file", "content")).unwrap();
+    // Every member has applied both files.
+    cluster.coffer("alice", &["mkdir", "/alice/last"]).unwrap();
+    cluster.coffer("alice", &["verify", "/alice"]).unwrap();
+    hide_all_names(&cluster, "metadata-2");
+
+    let refused = cluster.run("alice", &["verify", "/alice"]).unwrap();
+    let message = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(10), "{message}");
+    let file = message.split("(evidence: ").nth(1).and_then(|rest| rest.split(')').next());
+    let shown = cluster.coffer("anybody", &["--json", "proof", "show", file.expect(&message)]);
+    let proven: serde_json::Value = serde_json::from_str(&shown.unwrap()).unwrap();
+    let [named] = &proven["suspects"].as_array().unwrap()[..] else { panic!("{proven}") };
+    let founded = fs::read(cluster.cluster_dir().join("cluster.json")).unwrap();
+    let founded: serde_json::Value = serde_json::from_slice(&founded).unwrap();
+    let member = founded["processes"].as_array().unwrap().iter().find(|it| it["id"] == *named);
+    assert_eq!(member.unwrap()["name"], "metadata-2");
+
+    until_tampered(|| runtime.block_on(get(&channel, &token, "/bob/file")).map(drop));
+    let token = runtime.block_on(login(&channel, "bob", "canary-password-of-bob-31d6")).unwrap();
+    until_tampered(|| {
+        let request = pb::GetStreamRequest { path: "/bob/file".to_owned(), ..Default::default() };
+        runtime.block_on(files(&channel).get_stream(with_token(&token, request))).map(drop)
+    });
+
+    if Mount::is_possible().unwrap() {
+        let mount = Mount::start(&cluster, "alice", "mounted", &[]).unwrap();
+        let warned = wait_for("the mount's warning", || {
+            let _ = fs::read_dir(&mount.dir).map(Iterator::count);
+            Ok(mount.log().contains("contradict each other").then_some(()))
+        });
+        warned.unwrap_or_else(|error| panic!("{error}: {}", mount.log()));
+    }
+}
