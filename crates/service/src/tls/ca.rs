@@ -207,6 +207,10 @@ impl OneBoxCa {
         params.extended_key_usages =
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
+        // The default derives from the key, which a renewal may keep. RFC 5280 requires a new, positive number.
+        let mut serial = [0; 16];
+        getrandom::fill(&mut serial).map_err(OneBoxError::Random)?;
+        params.serial_number = Some([&[1][..], &serial].concat().into());
         set_validity(&mut params, life);
         if let Some(end) = self.end() {
             if end <= SystemTime::now() {
@@ -326,6 +330,19 @@ mod tests {
     use rustls::pki_types::UnixTime;
 
     use super::*;
+
+    #[test]
+    fn a_certificate_for_the_same_key_has_a_new_serial_number() {
+        let dir = tempfile::tempdir().unwrap();
+        let (ca, (request, _)) = (OneBoxCa::create(dir.path()).unwrap(), new_request().unwrap());
+        let peer = ProcessId::new("storage", [7; 16]).unwrap();
+        let serial = || {
+            let pem = ca.issue_for(&request, &[], &peer, LEAF_LIFE).unwrap();
+            let der = CertificateDer::from_pem_slice(pem.as_bytes()).unwrap();
+            x509_parser::parse_x509_certificate(&der).unwrap().1.raw_serial().to_vec()
+        };
+        assert_ne!(serial(), serial());
+    }
 
     /// Goal: an authority that another one made, as a certificate manager does, issues certificates that lead to
     /// the root. Method: root and intermediate are made here; rustls follows the chain, and does not without the
