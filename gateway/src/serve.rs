@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_discovery::{Announcement, Announcing, Reach, announce};
+use coffer_discovery::{Announcement, Reach, announce, interfaces, network_changed};
 use coffer_files_api::Files;
 use coffer_model::descriptor::{DescriptorError, SignedDescriptor};
 use coffer_model::encoding::{Malformed, decode};
@@ -139,15 +139,19 @@ fn folder_of(file: &Path) -> PathBuf {
     }
 }
 
-/// Announces the gateway on the local network. It serves without that.
-fn announced(cluster: ClusterId, at: String) -> Option<Announcing> {
+/// Announces the gateway in whichever local networks this machine is in, until `shutdown`. It serves without that.
+async fn keep_announcing(cluster: ClusterId, at: String, shutdown: Shutdown) {
     let what = Announcement { cluster, at, server_name: None };
-    let announcing = announce(&what, &Reach::Everywhere);
-    announcing
-        .inspect_err(
+    loop {
+        let network = interfaces();
+        let _announcing = announce(&what, &Reach::Everywhere).inspect_err(
             |error| tracing::warn!(%error, "cannot announce the gateway on the local network"),
-        )
-        .ok()
+        );
+        tokio::select! {
+            () = shutdown.cancelled() => return,
+            () = network_changed(&network) => {}
+        }
+    }
 }
 
 /// Runs a gateway until `shutdown`.
@@ -254,7 +258,9 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .add_service(ClusterServiceServer::new(ClusterCalls::new(members, process)));
     let routes = ServiceBuilder::new().map_response(explained).service(routes);
     tracing::info!(address = %config.listen, cluster = %cluster_id, "gateway serving");
-    let _announcing = config.announce.and_then(|at| announced(cluster_id, at));
+    if let Some(at) = config.announce {
+        shutdown.spawn("announce", keep_announcing(cluster_id, at, shutdown.clone()));
+    }
     let limits = ServerLimits { drain_timeout: DRAIN_TIMEOUT, ..ServerLimits::standard() };
     GrpcServer::new(tls, limits)
         .with_stats(stats)

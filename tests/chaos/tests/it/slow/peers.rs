@@ -297,8 +297,15 @@ impl<'a> Person<'a> {
 
 /// A cluster on the machine `server`, until it is dropped.
 fn cluster_on_server(networks: &Networks, dir: &Path) -> Peer {
-    let mut dev = networks.command("server", coffer_binary().unwrap()).unwrap();
-    dev.args(["dev", "--listen", "10.88.0.1:7420", "--dir"]).arg(dir);
+    start_cluster(
+        networks.command("server", coffer_binary().unwrap()).unwrap(),
+        "10.88.0.1:7420",
+        dir,
+    )
+}
+
+fn start_cluster(mut dev: Command, listen: &str, dir: &Path) -> Peer {
+    dev.args(["dev", "--listen", listen, "--dir"]).arg(dir);
     let mut dev = dev.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
     let dev = Peer(dev);
@@ -402,4 +409,18 @@ fn a_slow_line_carries_whole_files() {
     alice.coffer(&["put", "film", "/alice/film"]);
     alice.coffer(&["get", "/alice/film", "back"]);
     assert!(fs::read(alice.home.join("back")).unwrap() == content);
+}
+
+#[test]
+fn a_gateway_announces_itself_in_a_network_that_comes_up_later() {
+    let (networks, work) =
+        (Networks::of(&["server", "bob"]).unwrap(), tempfile::tempdir().unwrap());
+    networks.ip("server", "address flush dev eth0").unwrap();
+    let mut dev = networks.command("server", coffer_binary().unwrap()).unwrap();
+    dev.env("COFFER_GATEWAY__ANNOUNCE", "gateway.lan:7420");
+    let _dev = start_cluster(dev, "127.0.0.1:7420", &work.path().join("cluster"));
+    networks.ip("server", "address add 10.88.0.1/24 dev eth0").unwrap();
+    let bob = Person::new(&networks, "bob", work.path());
+    let found = || Ok(bob.coffer(&["discover"]).contains("gateway.lan:7420").then_some(()));
+    wait_for("the announcement", found).unwrap();
 }
