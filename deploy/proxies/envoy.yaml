@@ -33,13 +33,29 @@ static_resources:
                       domains: ["*"]
                       routes:
                         - match: {prefix: /}
-                          # Uploads and download links exist in one gateway only.
-                          route: {cluster: coffer, timeout: 0s, hash_policy: [{connection_properties: {source_ip: true}}]}
+                          route:
+                            cluster: coffer
+                            timeout: 0s
+                            # Uploads and download links exist in one gateway only.
+                            hash_policy: [{connection_properties: {source_ip: true}}]
+                            # Only requests that no gateway has received are repeated.
+                            retry_policy:
+                              retry_on: connect-failure,refused-stream
+                              num_retries: 2
+                              host_selection_retry_max_attempts: 10
+                              retry_host_predicate:
+                                - name: envoy.retry_host_predicates.previous_hosts
+                                  typed_config:
+                                    "@type": type.googleapis.com/envoy.extensions.retry.host.previous_hosts.v3.PreviousHostsPredicate
   clusters:
     - name: coffer
       type: STRICT_DNS
       lb_policy: RING_HASH
       connect_timeout: 3s
+      health_checks:
+        - {grpc_health_check: {}, interval: 2s, no_traffic_interval: 2s, timeout: 2s, unhealthy_threshold: 2, healthy_threshold: 1}
+      # Keep avoiding unhealthy gateways even if they are the majority.
+      common_lb_config: {healthy_panic_threshold: {value: 0}}
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
