@@ -268,6 +268,8 @@ struct Standing {
 /// One client.
 pub(super) struct Client {
     number: usize,
+    /// Which host and session it uses.
+    seat: usize,
     account: Arc<Account>,
     channels: Vec<Channel>,
     roster: Roster,
@@ -291,7 +293,8 @@ impl Client {
         numbers: Numbers,
         began: Instant,
     ) -> Self {
-        let host = Host::Client(number);
+        let seat = if number > ADMINISTRATOR { number % CLIENTS } else { number };
+        let host = Host::Client(seat);
         let channels = (0..HOSTS).map(|member| {
             let line = Line::new(net, host, CancellationToken::new(), Host::Member(member));
             let endpoint = Endpoint::from_static("http://member");
@@ -299,6 +302,7 @@ impl Client {
         });
         Self {
             number,
+            seat,
             account: Arc::clone(account),
             channels: channels.collect(),
             roster: roster.clone(),
@@ -325,8 +329,8 @@ impl Client {
 
     /// Does what there is to do, but for what is left out; gives what it did and saw.
     pub(super) async fn work(mut self, length: Length, left_out: BTreeSet<usize>) -> Vec<Record> {
-        let session = self.account.sessions[self.number].1.hash();
-        self.auditor = (length.all_audit || self.number % 2 == 1).then(|| Auditor::new(session));
+        let session = self.account.sessions[self.seat].1.hash();
+        self.auditor = (length.crowd > 0 || self.number % 2 == 1).then(|| Auditor::new(session));
         let mut all = self.numbers.clone();
         for round in 0..length.rounds {
             // Numbers of its own, so that leaving one out does not change the others.
@@ -383,7 +387,7 @@ impl Client {
     }
 
     fn proof(&self) -> Vec<u8> {
-        let (key, certificate) = &self.account.sessions[self.number];
+        let (key, certificate) = &self.account.sessions[self.seat];
         let proof = SessionProof {
             audience: self.account.cluster,
             certificate: certificate.hash(),
@@ -621,7 +625,7 @@ impl Client {
         let set = op.changes();
         let set = set.into_iter().map(|change| (change.object.clone(), change.leaf_hash(&cluster)));
         let set: Vec<_> = set.filter(|(object, _)| !matches!(object, Object::Attrs(_))).collect();
-        let (session, certificate) = &self.account.sessions[self.number];
+        let (session, certificate) = &self.account.sessions[self.seat];
         let header = self.account.header(Author::Session(certificate.hash()), session, request);
         let bundle = header.sign(&[op], session);
         let payloads = Payloads { blobs, slots: Vec::new() };

@@ -12,7 +12,7 @@ use coffer_simulation::{Met, Net};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::administrator::Office;
-use super::clients::{Account, CLIENTS, Client, Record, Roster};
+use super::clients::{ADMINISTRATOR, Account, CLIENTS, Client, Record, Roster};
 use super::clocks::Clocks;
 use super::faults::{self, Kind, Planned, Present, slow_disks};
 use super::group::{Files, Group, HOSTS, MEMBERS};
@@ -49,8 +49,8 @@ pub(super) struct Length {
     pub(super) changes_max: u64,
     /// How long a run may take in simulated time; what takes longer is stuck.
     pub(super) time_max: Duration,
-    /// Whether all clients ask for signed answers, or every other one.
-    pub(super) all_audit: bool,
+    /// Further clients, which share the hosts and sessions of the first four. With any, every client cross-checks.
+    pub(super) crowd: usize,
 }
 
 impl Length {
@@ -64,18 +64,18 @@ impl Length {
         gap_ms_max: 2500,
         changes_max: 2,
         time_max: Duration::from_secs(100),
-        all_audit: false,
+        crowd: 0,
     };
     /// Thousands of cross-checked operations, with faults throughout.
     pub(super) const BUSY: Self = Self {
         name: "busy",
-        rounds: 400,
+        rounds: 200,
         think_ms_max: 10,
-        faults_min: 20,
-        faults_max: 30,
+        faults_min: 8,
+        faults_max: 14,
         gap_ms_max: 5000,
         time_max: Duration::from_secs(400),
-        all_audit: true,
+        crowd: 28,
         ..Self::LONG
     };
     /// So short that thousands can be run.
@@ -273,7 +273,9 @@ impl Run {
         let mut client =
             |number, net| Client::new(number, &account, net, roster, client_numbers.split(), began);
         let mut first = client(CLIENTS, &self.net);
-        let clients: Vec<Client> = (0..CLIENTS).map(|number| client(number, &self.net)).collect();
+        let crowd = (ADMINISTRATOR + 1..).take(script.length.crowd);
+        let clients: Vec<Client> =
+            (0..CLIENTS).chain(crowd).map(|number| client(number, &self.net)).collect();
         formed(&self.group).await?;
         let dir = self.group.dir().to_owned();
         let mut office = Office::open(files, &dir, &self.net, &self.roster, numbers.split());

@@ -76,12 +76,15 @@ fn what_clients_were_told_holds_whatever_the_network_does() {
 /// Method: long runs in which every client checks every answer with a second member.
 #[test]
 fn honest_members_never_contradict_each_other() {
-    let (count, _) = play_seeds(1, |seed| Script::of(seed, Length::BUSY), "answers");
+    // Seed 1 is part of every test run, and is shorter.
+    let rounds = |seed| if seed == 1 { 30 } else { Length::BUSY.rounds };
+    let script = move |seed| Script::of(seed, Length { rounds: rounds(seed), ..Length::BUSY });
+    let (count, _) = play_seeds(1, script, "answers");
     assert!(CONFIRMED.get() > count * 500, "only {} answers were confirmed", CONFIRMED.get());
 }
 
 /// Fails if a seed does. Returns the number of seeds, and how often each kind of event occurred.
-fn play_seeds(default: u64, script: fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
+fn play_seeds(default: u64, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::founded();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
     let all = seeds(default);

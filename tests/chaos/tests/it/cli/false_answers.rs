@@ -13,7 +13,7 @@ use crate::api::files::{files, get, login, put, reason, register, with_token};
 /// Removes every name from the tables of one member, and leaves its log alone.
 fn hide_all_names(cluster: &Cluster, member: &str) {
     cluster.stop_process(member).unwrap();
-    let (store, options) = (cluster.cluster_dir().join(member).join("raft"), <_>::default());
+    let (store, options) = (cluster.cluster_dir().join(member).join("data/raft"), <_>::default());
     let tables = rocksdb::DB::list_cf(&options, &store).unwrap();
     let db = rocksdb::DB::open_cf(&options, &store, tables).unwrap();
     db.delete_range_cf(&db.cf_handle("core.entries").unwrap(), &[0][..], &[u8::MAX; 64]).unwrap();
@@ -50,7 +50,7 @@ fn commands_the_files_api_and_the_mount_report_a_member_that_hides_files() {
     let refused = cluster.run("alice", &["verify", "/alice"]).unwrap();
     let message = String::from_utf8(refused.stderr).unwrap();
     assert_eq!(refused.status.code(), Some(10), "{message}");
-    let file = message.split("(evidence: ").nth(1).and_then(|rest| rest.split(')').next());
+    let file = message.split("Evidence: ").nth(1).and_then(|rest| rest.lines().next());
     let shown = cluster.coffer("anybody", &["--json", "proof", "show", file.expect(&message)]);
     let proven: serde_json::Value = serde_json::from_str(&shown.unwrap()).unwrap();
     let [named] = &proven["suspects"].as_array().unwrap()[..] else { panic!("{proven}") };
