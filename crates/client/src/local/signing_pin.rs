@@ -56,15 +56,14 @@ impl SigningPin {
         self.stop_asking(ASK_AGAIN_AFTER);
     }
 
-    /// Has no effect once signed answers are required.
     pub(crate) fn stop_asking(&self, pause: Duration) {
-        let until = (!self.is_required()).then(|| Instant::now() + pause);
+        let until = Some(Instant::now() + pause);
         *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner) = until;
     }
 
     /// Whether the cluster has just said that it does not sign, and may say so.
     pub(crate) fn is_unsupported(&self) -> bool {
         let until = *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner);
-        !self.is_required.load(Ordering::Relaxed) && until.is_some_and(|it| Instant::now() < it)
+        until.is_some_and(|it| Instant::now() < it) && !self.is_required()
     }
 }

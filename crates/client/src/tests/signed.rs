@@ -422,3 +422,13 @@ async fn the_answer_of_a_former_member_counts_only_once_a_current_one_confirms_i
     let hidden = world.session.list(&path("/ada/docs"), false).await;
     assert!(matches!(hidden, Err(ClientError::Tampered { .. })), "{hidden:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_machine_that_has_seen_signatures_cannot_be_made_to_do_without() {
+    let (world, _) = world().await;
+    world.cluster.set_gateway(|_, _, _| Err(Status::unimplemented("Ask")));
+    let dir = StateDir::at(world.dir.path().join("state"));
+    let engine = crate::Engine::over(world.cluster.clone(), world.cluster.pinned(), dir);
+    let probed = engine.without_signed_answers().members(None).unwrap().probe().await;
+    assert!(matches!(probed, Err(ClientError::Tampered { .. })), "{probed:?}");
+}
