@@ -8,3 +8,4 @@ pub(crate) mod liveness;
 pub(crate) mod member_channels;
 pub(crate) mod nodes;
 pub(crate) mod silence;
+pub(crate) mod waiting;

@@ -94,7 +94,7 @@ const BACKLOG: u32 = 1024;
 /// How long the database may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Calls by which members keep each other up to date, and nodes themselves.
-const QUIET: [&str; 20] = [
+const QUIET: [&str; 21] = [
     "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
     "/coffer.internal.v1.AuditSyncService/FlushEvents",
     "/coffer.internal.v1.MemberService/AppendEvents",
@@ -108,6 +108,7 @@ const QUIET: [&str; 20] = [
     "/coffer.internal.v1.MemberService/GetCoreVersion",
     "/coffer.internal.v1.MemberService/GetGuesses",
     "/coffer.internal.v1.MemberService/GetReadIndex",
+    "/coffer.internal.v1.JoinService/Announce",
     "/coffer.internal.v1.SnapshotService/HashState",
     "/coffer.v1.ClusterService/GetDescriptor",
     "/coffer.v1.ClusterService/GetStatus",
@@ -389,6 +390,7 @@ impl Running {
             context: context.clone(),
             reads: reads.clone(),
             nodes: Arc::clone(&nodes),
+            waiting: Arc::default(),
             greeter: greeter.clone(),
         };
         let internal = Internal::new(
@@ -410,7 +412,7 @@ impl Running {
         let admin =
             Admin { context: context.clone(), reads: reads.clone(), proposer: proposer.clone() };
         let vouching = Vouching { context: context.clone(), reads: reads.clone() };
-        let join = Join::new(vouching, proposer.clone());
+        let join = Join::new(vouching, proposer.clone(), Arc::clone(&cluster.waiting));
         let presence = Arc::<Presence>::default();
         let peers = PeerCalls::new(context.clone(), reads.clone(), Arc::clone(&presence));
         let services =

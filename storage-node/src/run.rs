@@ -222,6 +222,7 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
             replaces: config.replaces.clone(),
             zone: config.zone.clone(),
             address: config.advertise.clone(),
+            listen: config.listen,
         },
         key: identity.public_key(),
         token: token.as_ref(),

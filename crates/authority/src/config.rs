@@ -5,9 +5,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use coffer_service::config::{ConfigError, Reader, read};
+use coffer_service::tls::TlsFiles;
+use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE};
 
 use crate::names::NamesOf;
 
+pub(crate) const TLS_DIR: &str = "tls";
 const DAY_MS: u64 = 86_400_000;
 /// As `coffer join policy` has it.
 const SILENT_MS: std::ops::RangeInclusive<u64> = 5_000..=30 * DAY_MS;
@@ -31,13 +34,13 @@ pub struct Config {
     pub key: PathBuf,
     /// `join_token_file`: The token that servers need to enrol.
     pub join_token_file: PathBuf,
-    /// `administrator`: Administrator key directory. Needed until bootstrap completes.
+    /// `administrator`: Administrator key directory. Needed until bootstrap completes, and for `admit`.
     pub administrator: Option<PathBuf>,
     /// `names`: The authority's own host names.
     pub names: Vec<String>,
     /// `members`: Addresses of the 1, 3, 5 or 7 initial metadata members.
     pub members: Vec<String>,
-    /// `nodes`: Addresses of the initial storage nodes; at least 2.
+    /// `nodes`: Addresses of the storage nodes; at least 2. Those added after bootstrap need `admit`.
     pub nodes: Vec<String>,
     /// `open_registration`: Allow registration without an invite. Applies only at bootstrap.
     pub open_registration: bool,
@@ -51,6 +54,19 @@ pub struct Config {
     ///
     /// `names_of.gateway`: Host names that gateways may request. In all three lists, a label may be `*`.
     pub names_of: NamesOf,
+    /// `admit.gateway`: A gateway's address. If set, the authority adds a storage node that waits at a new address in `nodes`.
+    ///
+    /// `admit.weight`: The relative share of the data for such a node.
+    pub admit: Option<Admit>,
+}
+
+/// How storage nodes are added after bootstrap.
+#[derive(Clone, Debug)]
+pub struct Admit {
+    /// Where the signed records are submitted.
+    pub gateway: String,
+    /// The weight of a new node.
+    pub weight: u32,
 }
 
 /// The configuration of a process that applies.
@@ -85,6 +101,16 @@ pub fn read_enrol_config(file: &Path) -> Result<EnrolConfig, ConfigError> {
 }
 
 impl Config {
+    /// The authority's own certificate.
+    pub(crate) fn own_tls_files(&self) -> TlsFiles {
+        let dir = self.data_dir.join(TLS_DIR);
+        TlsFiles {
+            ca: dir.join(CA_FILE),
+            certificate: dir.join(CERTIFICATE_FILE),
+            key: dir.join(KEY_FILE),
+        }
+    }
+
     fn read(reader: &Reader<'_>) -> Self {
         let patterns = "a list of host names, in which a label may be *";
         let replace_after = reader
@@ -114,6 +140,10 @@ impl Config {
                 member: names_of.list_of_parsed("metadata", patterns),
                 node: names_of.list_of_parsed("storage", patterns),
                 gateway: names_of.list_of_parsed("gateway", patterns),
+            }),
+            admit: reader.optional_table("admit", |admit| Admit {
+                gateway: admit.host_port("gateway"),
+                weight: u32::try_from(admit.u64_in("weight", 1..=1_000_000, 1)).unwrap_or(1),
             }),
         };
         if config.names.is_empty() {

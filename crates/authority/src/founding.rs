@@ -116,6 +116,15 @@ impl Records {
         Self::check(encode(&signed), layout)
     }
 
+    /// The records on the authority's volume, if it has any.
+    pub(crate) fn read(dir: &Path) -> Result<Option<Self>, FoundingError> {
+        let path = dir.join(CLUSTER_FILE);
+        let Some(bytes) = read(&path)? else { return Ok(None) };
+        let (descriptor, layout) =
+            decode("records", &bytes).map_err(|_| FoundingError::Damaged { path })?;
+        Self::check(descriptor, layout).map(Some)
+    }
+
     fn check(descriptor: Vec<u8>, layout: Vec<u8>) -> Result<Self, FoundingError> {
         let signed: SignedDescriptor =
             decode("cluster descriptor", &descriptor).map_err(DescriptorError::Malformed)?;
@@ -146,16 +155,7 @@ pub(crate) struct Founding {
 
 impl Founding {
     pub(crate) fn open(dir: &Path, plan: Plan) -> Result<Self, FoundingError> {
-        let path = dir.join(CLUSTER_FILE);
-        let records = match read(&path)? {
-            Some(bytes) => {
-                let damaged = |_| FoundingError::Damaged { path: path.clone() };
-                let (descriptor, layout): (Vec<u8>, Vec<u8>) =
-                    decode("records", &bytes).map_err(damaged)?;
-                Some(Records::check(descriptor, layout)?)
-            }
-            None => None,
-        };
+        let records = Records::read(dir)?;
         let path = dir.join(KEYS_FILE);
         let keys = match read(&path)? {
             Some(bytes) => decode::<Vec<(Applicant, [u8; 16], PublicKey)>>("keys", &bytes)

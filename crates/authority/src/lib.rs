@@ -9,12 +9,14 @@
 mod config;
 mod enrol;
 mod founding;
+mod inquiry;
 mod names;
 mod serve;
 
-pub use config::{Config, EnrolConfig, read_config, read_enrol_config};
+pub use config::{Admit, Config, EnrolConfig, read_config, read_enrol_config};
 pub use enrol::{EnrolError, Enrolled, enrol};
 pub use founding::{First, FoundingError, Records};
+pub use inquiry::{Inquiry, InquiryError};
 pub use serve::{Error, run};
 
 /// The role of the authority, in its logs and its certificate.

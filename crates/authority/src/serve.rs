@@ -23,7 +23,7 @@ use coffer_service::observe::audit::note;
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::process::status::ProcessWatch;
-use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxCa, OneBoxError};
+use coffer_service::tls::ca::{OneBoxCa, OneBoxError};
 use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
@@ -34,7 +34,7 @@ use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 use tower::Layer;
 
-use crate::config::Config;
+use crate::config::{Config, TLS_DIR};
 use crate::founding::{Founding, FoundingError, Plan};
 use crate::{ADMINISTRATOR, ROLE};
 
@@ -215,12 +215,7 @@ impl Own {
         let names: Vec<&str> = self.config.names.iter().map(String::as_str).collect();
         let issued =
             OneBoxCa::read(&self.config.issuer, &self.config.key)?.issue(&names, &self.peer)?;
-        let dir = self.config.data_dir.join("tls");
-        let files = TlsFiles {
-            ca: dir.join(CA_FILE),
-            certificate: dir.join(CERTIFICATE_FILE),
-            key: dir.join(KEY_FILE),
-        };
+        let (dir, files) = (self.config.data_dir.join(TLS_DIR), self.config.own_tls_files());
         let failed = |path: &PathBuf| {
             let path = path.clone();
             move |source| Error::Write { path, source }

@@ -7,8 +7,10 @@
 
 pub mod token;
 pub mod volume;
+mod waiting;
 
 use std::future::Future;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,6 +31,8 @@ use coffer_service::tls::LiveTls;
 use tonic::{Code, Status};
 
 use crate::token::JoinToken;
+use crate::waiting::Description;
+pub use crate::waiting::identify;
 
 /// How long a member may take to answer: it asks the others, and waits for a majority's disks.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -54,6 +58,8 @@ pub enum Newcomer {
         zone: String,
         /// Where it will be reached.
         address: String,
+        /// Where it listens.
+        listen: SocketAddr,
     },
     /// A metadata member.
     Member {
@@ -85,7 +91,28 @@ pub async fn join(
     first: Descriptor,
     shutdown: &Shutdown,
 ) -> Result<Vec<Vec<u8>>, JoinError> {
+    let (description, serving) = (Description::default(), shutdown.child());
+    let Newcomer::Node { listen, .. } = asking.newcomer else {
+        return ask_until_named(asking, first, description, shutdown).await;
+    };
+    let served = description.clone().serve(listen, Arc::clone(asking.tls), &serving);
+    let asked = async {
+        let joined = ask_until_named(asking, first, description, shutdown).await;
+        serving.cancel();
+        joined
+    };
+    // The port is free again when this returns.
+    tokio::join!(asked, served).0
+}
+
+async fn ask_until_named(
+    asking: Asking<'_>,
+    first: Descriptor,
+    description: Description,
+    shutdown: &Shutdown,
+) -> Result<Vec<Vec<u8>>, JoinError> {
     let mut round = Round {
+        description,
         channels: ChannelPool::new(
             asking.tls,
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() },
@@ -162,6 +189,7 @@ pub struct Asking<'a> {
 
 struct Round<'a> {
     asking: Asking<'a>,
+    description: Description,
     channels: ChannelPool,
     followed: Followed,
     successors: Vec<Vec<u8>>,
@@ -181,6 +209,7 @@ impl Round<'_> {
         if self.was_named {
             return Ok(false);
         }
+        self.announce().await;
         let Some(token) = self.asking.token else {
             let message = "waiting for an administrator to add this server to the cluster";
             return Err(status(Code::FailedPrecondition, "NOT_NAMED", message, &[]));
@@ -221,6 +250,24 @@ impl Round<'_> {
             return Ok(true);
         }
         Err(Status::aborted("this server is not in the descriptor yet"))
+    }
+
+    /// Tells the authority and the administrators that this storage node waits.
+    async fn announce(&self) {
+        let Newcomer::Node { id, zone, address, .. } = &self.asking.newcomer else { return };
+        let node = self.description.0.get_or_init(|| pb::WaitingNode {
+            id: id.as_bytes().to_vec().into(),
+            key: self.asking.key.as_bytes().to_vec().into(),
+            address: address.clone(),
+            zone: zone.clone(),
+        });
+        let request = pb::AnnounceRequest { node: Some(node.clone()) };
+        let announced = self
+            .ask(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
+        // Members of an earlier release do not know the call.
+        if let Err(status) = announced.await {
+            tracing::debug!(%status, "the members do not list this node as waiting");
+        }
     }
 
     /// The descriptor in which this newcomer has the place.

@@ -81,6 +81,8 @@ authority:
   # How long a server must be unreachable before a pod with a new volume replaces it. Empty: never. After bootstrap, use
   # `coffer cluster auto-replace`.
   replaceAfter: 10m
+  # Add new storage pods to the cluster with the administrator's key. False: run `coffer node add`.
+  admitNodes: true
   # Lifetime of pod certificates. Pods renew them at least every ten minutes.
   certificateLife: 30d
   # Pod labels.
@@ -191,7 +193,7 @@ metadata:
       memory: 1Gi
 
 storage:
-  # Total number of storage nodes. Resizing also needs `coffer node add` or `drain`.
+  # Total number of storage nodes. Before lowering it, run `coffer node drain` and `remove`.
   replicas: 3
   # Values of `topology.kubernetes.io/zone`. Each gets a StatefulSet with an equal share of the nodes. Empty: one
   # StatefulSet.

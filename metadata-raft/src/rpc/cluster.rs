@@ -22,6 +22,7 @@ use crate::cluster::clock::unix_ms;
 use crate::cluster::group::{GATEWAY_ROLE, latest_descriptor};
 use crate::cluster::liveness::{Seat, process_status};
 use crate::cluster::nodes::Nodes;
+use crate::cluster::waiting::Waiting;
 use crate::context::status::store_failed;
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::read_index::Reads;
@@ -33,6 +34,7 @@ pub(crate) struct Cluster {
     pub(crate) context: MemberContext,
     pub(crate) reads: Reads,
     pub(crate) nodes: Arc<Nodes>,
+    pub(crate) waiting: Arc<Waiting>,
     pub(crate) greeter: Greeter,
 }
 
@@ -143,6 +145,7 @@ impl ClusterService for Cluster {
                 log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
                 members,
                 nodes: descriptor.nodes.iter().map(node_status).collect(),
+                waiting_nodes: cluster.waiting.list(&descriptor, now),
                 inodes: totals.inodes,
                 charged_bytes: totals.bytes,
                 log_root: query::log_root(view).map_err(store_failed)?.to_vec().into(),

@@ -33,6 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{Process, STORAGE_ROLE, latest_descriptor, member_of_process};
 use crate::cluster::liveness::Seat;
+use crate::cluster::waiting::{self, Waiting};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::proposer::Proposer;
@@ -163,6 +164,7 @@ pub(crate) struct Join {
     /// When who made which call last.
     askers: Arc<Mutex<HashMap<(ProcessId, Call), Instant>>>,
     turns: Arc<Semaphore>,
+    waiting: Arc<Waiting>,
 }
 
 fn client(channel: Channel) -> JoinServiceClient<Channel> {
@@ -174,6 +176,7 @@ fn client(channel: Channel) -> JoinServiceClient<Channel> {
 enum Call {
     FindSeat,
     Join,
+    Announce,
 }
 
 /// Who asks.
@@ -186,6 +189,26 @@ enum Asker {
 
 #[tonic::async_trait]
 impl JoinService for Join {
+    async fn announce(
+        &self,
+        request: Request<pb::AnnounceRequest>,
+    ) -> Result<Response<pb::AnnounceResponse>, Status> {
+        let asker = self.asker(&request, Call::Announce)?;
+        let node = request.get_ref().node.as_ref().and_then(waiting::checked);
+        let (id, node) = node.ok_or_else(|| invalid("MALFORMED", "invalid node description"))?;
+        if let Asker::Newcomer(peer) = &asker
+            && (peer.role(), peer.id()) != (STORAGE_ROLE, id.as_bytes())
+        {
+            return Err(not_yours());
+        }
+        if let Route::At(leader) = self.vouching.context.to_leader(&request)? {
+            let call = |to, request| async move { client(to).announce(request).await };
+            return self.vouching.context.forward(leader, request, call).await;
+        }
+        let is_listed = self.waiting.note(id, node, Instant::now());
+        is_listed.then(|| Response::new(pb::AnnounceResponse {})).ok_or_else(busy)
+    }
+
     async fn find_seat(
         &self,
         request: Request<pb::FindSeatRequest>,
@@ -260,9 +283,9 @@ impl JoinService for Join {
 }
 
 impl Join {
-    pub(crate) fn new(vouching: Vouching, proposer: Proposer) -> Self {
+    pub(crate) fn new(vouching: Vouching, proposer: Proposer, waiting: Arc<Waiting>) -> Self {
         let turns = Arc::new(Semaphore::new(AT_ONCE_MAX));
-        Self { vouching, proposer, askers: Arc::default(), turns }
+        Self { vouching, proposer, askers: Arc::default(), turns, waiting }
     }
 
     /// Who calls, if they do not call too often.

@@ -11,6 +11,7 @@ use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::identity::ProcessIdentity;
 use rustix::process::{Pid, Signal, getppid, set_parent_process_death_signal};
 
+use super::admission;
 use crate::provision::bootstrap::Role;
 use crate::ui::logging::LogArgs;
 
@@ -163,7 +164,10 @@ pub(crate) async fn authority(args: AuthorityArgs) -> Result<()> {
     });
     let telemetry = telemetry::init(args.output.format(), &logging.log, otlp.as_ref())?;
     logging.warn_of_left_out();
-    let ended = coffer_authority::run(config, shutdown).await;
+    let ended = tokio::select! {
+        ended = coffer_authority::run(config.clone(), shutdown) => ended,
+        never = admission::admit_nodes(&config) => match never {},
+    };
     telemetry.stop().await;
     Ok(ended?)
 }

@@ -50,6 +50,11 @@ authority.toml: |
   open_registration = {{ .Values.authority.openRegistration }}
   replace_after = {{ .Values.authority.replaceAfter | quote }}
   certificate_life = {{ .Values.authority.certificateLife | quote }}
+  {{- if ne (toString .Values.authority.admitNodes) "false" }}
+  [admit]
+  gateway = "{{ $full }}-gateway.{{ $ns }}.svc:{{ int .Values.ports.grpc }}"
+  weight = {{ int .Values.storage.weight }}
+  {{- end }}
   [names_of]
   metadata = [{{ printf "*.%s-metadata.%s.svc" $full $ns | quote }}]
   storage = {{ toJson $storage }}

@@ -90,7 +90,7 @@ spec:
                       path: authority/ca.key
                     {{- end }}
               {{- include "coffer.joinTokenSource" . | nindent 14 }}
-              # Needed only for bootstrap. It can be removed afterwards.
+              # Needed for bootstrap and for `authority.admitNodes`. It can be removed in between.
               - secret:
                   name: {{ include "coffer.administratorSecret" . }}
                   optional: true

@@ -5,7 +5,7 @@
 {{- $flows := list
   (dict "server" "gateway" "port" $ports.grpc "callers" (list "gateway" "authority" "test" "secrets"))
   (dict "server" "metadata" "port" $ports.raft "callers" (list "metadata" "storage" "gateway" "authority"))
-  (dict "server" "storage" "port" $ports.chunks "callers" (list "gateway" "storage" "metadata"))
+  (dict "server" "storage" "port" $ports.chunks "callers" (list "gateway" "storage" "metadata" "authority"))
   (dict "server" "authority" "port" $ports.authority "callers" (list "metadata" "storage" "gateway"))
 }}
 apiVersion: networking.k8s.io/v1

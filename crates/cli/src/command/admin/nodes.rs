@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail};
+use anyhow::{Result, bail, ensure};
 use clap::{Args, Subcommand};
 use coffer_client::admin::Layouts;
 use coffer_metadata_core::layout;
-use coffer_model::descriptor::StorageNode;
+use coffer_model::descriptor::{Descriptor, StorageNode};
 use coffer_model::id::NodeId;
 use coffer_model::layout::Layout;
+use coffer_proto::v1::WaitingNode;
+use coffer_service::grpc::channel::host_of;
 use serde_json::json;
 
 use crate::command::admin::{AdminArgs, KeyArgs, Operator, public_key_of, show};
@@ -36,17 +38,22 @@ pub(crate) struct WaitArgs {
 pub(crate) enum NodeCommand {
     /// List storage nodes and their state
     #[command(visible_alias = "ls")]
-    List,
+    List {
+        /// List only the nodes that wait to be added; without this flag, --json omits them
+        #[arg(long)]
+        waiting: bool,
+    },
     /// Add a storage node and rebalance data onto it
     ///
     /// For a cluster from `coffer cluster init`, run `coffer cluster add-machine`, copy the directory to the
     /// machine, start its servers and pass the machine name here. In a `coffer dev` cluster, the node is created
     /// and started for you.
     ///
-    /// Otherwise, pass the ID and key printed by `coffer volume`. The node may already be running if its
-    /// configuration has `wait_until_named` or a join token.
+    /// Otherwise, pass the name of a waiting node from `coffer node list`, or the ID and key printed by
+    /// `coffer volume`. A node waits if its configuration has `wait_until_named` or a join token.
     Add {
-        /// A machine prepared with `coffer cluster add-machine`; requires --dir
+        /// A waiting node's host name, address or ID; with --dir, a machine from `coffer cluster add-machine`
+        #[arg(value_name = "NAME")]
         machine: Option<String>,
         #[command(flatten)]
         admin: AdminArgs,
@@ -56,12 +63,12 @@ pub(crate) enum NodeCommand {
         /// The node's public key (64 hexadecimal digits)
         #[arg(long, value_name = "KEY", requires = "id")]
         public_key: Option<String>,
-        /// The node's failure domain; by default, each machine is its own zone
+        /// The node's failure domain; by default, a waiting node's own, or the machine's name
         #[arg(long, default_value = "")]
         zone: String,
-        /// The node's share of the data, relative to other nodes
-        #[arg(long, default_value_t = 1)]
-        weight: u32,
+        /// The node's share of the data, relative to other nodes [default: 1]
+        #[arg(long)]
+        weight: Option<u32>,
         /// Do not rebalance yet
         #[arg(long)]
         no_layout: bool,
@@ -128,22 +135,46 @@ pub(crate) enum LayoutCommand {
 /// `coffer node`
 pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
     match command {
-        NodeCommand::List => Console { global }.node_list().await,
+        NodeCommand::List { waiting } => Console { global }.node_list(waiting).await,
         NodeCommand::Add { machine, admin, id, public_key, zone, weight, no_layout, wait } => {
             let mut operator = Operator::new(&global, admin).await?;
-            let (id, key) = match (&machine, id, public_key) {
-                (Some(machine), _, _) => {
-                    let node = operator.added(machine)?.node;
-                    (node.id.parse()?, public_key_of(&node.public_key)?)
+            let (id, key, own_zone) = match (machine, id, public_key) {
+                (Some(machine), _, _) if operator.machines.is_some() => {
+                    let node = operator.added(&machine)?.node;
+                    (node.id.parse()?, public_key_of(&node.public_key)?, machine)
                 }
-                (None, Some(id), Some(key)) => (id, public_key_of(&key)?),
+                (Some(name), _, _) => {
+                    let node = waiting_node(operator.cluster.status().await?.waiting_nodes, &name)?;
+                    let (id, key) = (node.id.parse()?, public_key_of(&node.public_key)?);
+                    operator.told(&format!("adding {} with the public key {key}", node.address));
+                    (id, key, node.zone)
+                }
+                (None, Some(id), Some(key)) => (id, public_key_of(&key)?, String::new()),
                 _ => {
                     let made = operator.make(Role::Storage)?;
-                    (made.process.id.parse()?, made.key)
+                    (made.process.id.parse()?, made.key, String::new())
                 }
             };
-            let zone = if zone.is_empty() { machine.unwrap_or_default() } else { zone };
-            operator.change(|next| next.nodes.push(StorageNode { id, key, zone, weight })).await?;
+            // The authority, or an interrupted run of this command, may have added it already.
+            let nodes = &operator.cluster.descriptor().nodes;
+            let known = nodes.iter().find(|node| node.id == id).cloned();
+            let mut node =
+                known.clone().unwrap_or(StorageNode { id, key, zone: own_zone, weight: 1 });
+            ensure!(node.key == key, "storage node {id} is in the cluster with a different key");
+            ensure!(
+                known.is_none() || node.weight > 0,
+                "storage node {id} is drained; give it a weight with `coffer node set`"
+            );
+            node.zone = if zone.is_empty() { node.zone } else { zone };
+            node.weight = weight.unwrap_or(node.weight);
+            if known.as_ref() != Some(&node) || operator.sign_to.is_some() {
+                let put = |next: &mut Descriptor| match next.nodes.iter().position(|it| it.id == id)
+                {
+                    Some(place) => next.nodes[place] = node,
+                    None => next.nodes.push(node),
+                };
+                operator.change(put).await?;
+            }
             operator.told(&format!("storage node {id} added"));
             if no_layout {
                 return Ok(());
@@ -200,6 +231,28 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
             operator.told(&format!("storage node {id} removed"));
             Ok(())
         }
+    }
+}
+
+/// The one waiting node that has this ID, address, host name or first label of its host name.
+fn waiting_node(mut nodes: Vec<WaitingNode>, name: &str) -> Result<WaitingNode> {
+    let name = name.trim();
+    let is_id = name.parse::<NodeId>().is_ok();
+    nodes.retain(|node| {
+        let host = host_of(&node.address);
+        let label = host.split('.').next().unwrap_or(host);
+        let names: &[&str] = if is_id { &[&node.id] } else { &[&node.address, host, label] };
+        names.iter().any(|it| it.eq_ignore_ascii_case(name))
+    });
+    match (nodes.pop(), nodes.is_empty()) {
+        (Some(node), true) => Ok(node),
+        (Some(_), false) => bail!(
+            "several waiting storage nodes are named {name}; find the ID in the node's log and pass that instead"
+        ),
+        (None, _) => bail!(
+            "no storage node named {name} is waiting; see `coffer node list`. For a machine from `coffer cluster \
+             add-machine`, pass --dir with the cluster directory"
+        ),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use coffer_client::Reach;
-use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus, ProcessStatus};
+use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus, ProcessStatus, WaitingNode};
 use serde_json::{Value, json};
 
 use crate::context::Console;
@@ -93,13 +93,18 @@ impl Console {
         Ok(())
     }
 
-    pub(crate) async fn node_list(&self) -> Result<()> {
+    pub(crate) async fn node_list(&self, only_waiting: bool) -> Result<()> {
         let status = self.cluster_status().await?;
-        let lines: Vec<String> = status.nodes.iter().map(|node| node_line(&status, node)).collect();
-        self.show(
-            &status.nodes.iter().map(|node| node_json(node, None)).collect(),
-            &lines.join("\n"),
-        );
+        let waiting = status.waiting_nodes.iter().map(waiting_line);
+        let (value, lines): (Value, Vec<String>) = if only_waiting {
+            (status.waiting_nodes.iter().map(waiting_json).collect(), waiting.collect())
+        } else {
+            let lines = status.nodes.iter().map(|node| node_line(&status, node)).chain(waiting);
+            (status.nodes.iter().map(|node| node_json(node, None)).collect(), lines.collect())
+        };
+        let text =
+            if lines.is_empty() { "no storage node is waiting".into() } else { lines.join("\n") };
+        self.show(&value, &text);
         Ok(())
     }
 
@@ -398,6 +403,15 @@ fn process_json(process: &ProcessStatus) -> Value {
 pub(crate) fn findings_json(findings: &[Finding], level: Level) -> Vec<Value> {
     let of_level = findings.iter().filter(|finding| finding.level == level);
     of_level.map(|it| json!({ "what": it.what, "fix": it.fix })).collect()
+}
+
+fn waiting_line(WaitingNode { id, address, zone, .. }: &WaitingNode) -> String {
+    let zone = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
+    format!("{id}  {address:<21} waiting for `coffer node add`{zone}")
+}
+
+fn waiting_json(WaitingNode { id, public_key, address, zone }: &WaitingNode) -> Value {
+    json!({ "id": id, "public_key": public_key, "address": address, "zone": zone })
 }
 
 fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {

@@ -156,7 +156,8 @@ const DOORS: &[(Door, &str, &[&str])] = &[
         ],
     ),
     (Door::Closed, "coffer.internal.v1.AuditSyncService", &["FlushEvents", "ExchangeRecords"]),
-    (Door::Closed, "coffer.internal.v1.JoinService", &["FindSeat", "Join"]),
+    (Door::Closed, "coffer.internal.v1.JoinService", &["FindSeat", "Join", "Announce"]),
+    (Door::Closed, "coffer.internal.v1.NewcomerService", &["Describe"]),
     (Door::Closed, "coffer.internal.v1.SnapshotService", &["StreamSnapshot", "HashState"]),
 ];
 

@@ -12,6 +12,8 @@ use coffer_join::token::JoinToken;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsFiles};
 use tempfile::TempDir;
 
+mod scaling;
+
 const MEMBERS: [&str; 3] = ["metadata-0", "metadata-1", "metadata-2"];
 const NODES: [&str; 3] = ["storage-0", "storage-1", "storage-2"];
 

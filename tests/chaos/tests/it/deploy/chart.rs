@@ -227,7 +227,7 @@ fn say(what: &str) {
 }
 
 /// Goal: what the chart renders forms a cluster, which goes on serving while each of its pods is replaced, while it
-/// is upgraded, and when volumes are lost. Method: a kubelet's, a name server's and controllers' part is done here;
+/// is upgraded or scaled, and when volumes are lost. Method: a kubelet's, a name server's and controllers' part is done here;
 /// somebody works all the time, and nothing of that may fail.
 #[test]
 fn the_rendered_chart_runs() {
@@ -284,6 +284,16 @@ fn the_rendered_chart_runs() {
         assert!(log.contains("this process has the place of a lost volume"), "{pod}: {log}");
     }
     alice.put("/alice/replaced", &content);
+
+    let larger: Vec<&str> = some.into_iter().chain(["storage.replicas=4"]).collect();
+    release.apply(&larger, "pre-upgrade");
+    release.settle("a fourth storage node to be added");
+    wait_for("it to be in the layout", || {
+        release.kubernetes.step()?;
+        let nodes = alice.coffer(&["--json", "node", "list"]).replace(' ', "");
+        Ok((nodes.matches("\"in_layout\":true").count() == 4).then_some(()))
+    })
+    .unwrap();
     for remote in ["/alice/installed", "/alice/upgraded", "/alice/replaced"] {
         alice.is_still(remote, &content);
     }

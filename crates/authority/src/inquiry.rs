@@ -1,0 +1,122 @@
+//! What the authority finds out for itself before it adds a storage node, because a gateway's word is not enough: the current
+//! descriptor from the members, and a node's identity from the node.
+
+use std::time::Duration;
+
+use coffer_model::descriptor::{Descriptor, StorageNode};
+use coffer_model::id::ClusterId;
+use coffer_proto::internal::DescribeRequest;
+use coffer_proto::internal::newcomer_service_client::NewcomerServiceClient;
+use coffer_proto::v1::GetDescriptorRequest;
+use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, ChannelPool, host_of};
+use coffer_service::grpc::status::cause_of;
+use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
+use tonic::Code;
+
+use crate::config::Config;
+use crate::founding::{FoundingError, Records};
+
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CHANNELS_MAX: usize = 128;
+
+/// Why an inquiry has no result.
+#[derive(Debug, thiserror::Error)]
+pub enum InquiryError {
+    /// The authority's own certificate cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The cluster's first records cannot be read.
+    #[error(transparent)]
+    Records(#[from] FoundingError),
+    /// The authority does not know its cluster yet.
+    #[error("the cluster has not been bootstrapped yet")]
+    NoCluster,
+    /// The current descriptor is unknown.
+    #[error("no majority of the metadata members is reachable")]
+    NoMajority,
+    /// An address is invalid.
+    #[error(transparent)]
+    Address(#[from] ChannelError),
+    /// Nothing with a certificate for that host answers.
+    #[error("unreachable: {0}")]
+    Unreachable(String),
+    /// The node has joined, does not know yet whether it has, or describes itself wrongly.
+    #[error("the storage node there is not waiting to be added")]
+    NotWaiting,
+    /// A descriptor lists the node, or did.
+    #[error("the volume there is or was in the cluster; a removed one must be emptied")]
+    NotNew,
+}
+
+/// The cluster as a majority of its members know it.
+pub struct Inquiry {
+    channels: ChannelPool,
+    /// The cluster on the authority's volume.
+    pub cluster: ClusterId,
+    /// The latest descriptor.
+    pub descriptor: Descriptor,
+    /// The nodes of all descriptors.
+    listed: Vec<StorageNode>,
+}
+
+impl Inquiry {
+    /// Follows the descriptors at every configured member.
+    pub async fn begin(config: &Config) -> Result<Self, InquiryError> {
+        let Records { cluster, first, .. } =
+            Records::read(&config.data_dir)?.ok_or(InquiryError::NoCluster)?;
+        let tls = LiveTls::load(config.own_tls_files(), ClientAuth::Required)?;
+        let options =
+            ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
+        let channels = ChannelPool::new(&tls, options, CHANNELS_MAX);
+        let mut inquiry =
+            Self { channels, cluster, listed: first.nodes.clone(), descriptor: first };
+        let mut answered = Vec::new();
+        for address in &config.members {
+            answered.extend(inquiry.follow(address).await.map(|()| address));
+        }
+        let members = &inquiry.descriptor.members;
+        let current = members.iter().filter(|member| answered.contains(&&member.address)).count();
+        if current <= members.len() / 2 {
+            return Err(InquiryError::NoMajority);
+        }
+        Ok(inquiry)
+    }
+
+    /// None if the member does not answer, or sends an invalid descriptor.
+    async fn follow(&mut self, address: &str) -> Option<()> {
+        let mut member = ClusterServiceClient::new(self.channel(address).ok()?);
+        loop {
+            let known_number = self.descriptor.number;
+            let answer = contained(member.get_descriptor(GetDescriptorRequest { known_number }));
+            for signed in answer.await.ok()?.into_inner().successors {
+                self.descriptor = self.descriptor.clone().follow(&self.cluster, [signed]).ok()?;
+                self.listed.extend(self.descriptor.nodes.iter().cloned());
+            }
+            if self.descriptor.number == known_number {
+                return Some(());
+            }
+        }
+    }
+
+    /// The node that waits at `address`, as the next descriptor would list it.
+    pub async fn describe(&self, address: &str, weight: u32) -> Result<StorageNode, InquiryError> {
+        let mut client = NewcomerServiceClient::new(self.channel(address)?);
+        let node = match contained(client.describe(DescribeRequest {})).await {
+            Ok(answer) => answer.into_inner().node,
+            Err(status) if status.code() == Code::Unimplemented => None,
+            Err(status) => return Err(InquiryError::Unreachable(cause_of(&status))),
+        };
+        let node = node.filter(|node| node.address == address).ok_or(InquiryError::NotWaiting)?;
+        let (id, key) = coffer_join::identify(&node).ok_or(InquiryError::NotWaiting)?;
+        if self.listed.iter().any(|listed| listed.id == id || listed.key == key) {
+            return Err(InquiryError::NotNew);
+        }
+        Ok(StorageNode { id, key, zone: node.zone, weight })
+    }
+
+    fn channel(&self, address: &str) -> Result<Channel, ChannelError> {
+        self.channels.channel(address, host_of(address))
+    }
+}

@@ -1,0 +1,92 @@
+//! The storage nodes that wait to be added. The leader keeps them in memory, and they announce themselves again every few
+//! seconds. An entry is only the word of a process with a certificate.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use coffer_model::descriptor::Descriptor;
+use coffer_model::id::NodeId;
+use coffer_proto::{internal, v1 as pb};
+
+/// Three times the longest pause between two announcements.
+const LISTED_FOR: Duration = Duration::from_secs(45);
+/// Whoever has the join token can make up any number of nodes.
+const LISTED_MAX: usize = 128;
+
+#[derive(Debug, Default)]
+pub(crate) struct Waiting(Mutex<BTreeMap<NodeId, (pb::WaitingNode, Instant)>>);
+
+/// The node as the status shows it; none if a field is invalid.
+pub(crate) fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
+    let ((id, key), address, zone) =
+        (coffer_join::identify(node)?, node.address.clone(), node.zone.clone());
+    Some((id, pb::WaitingNode { id: id.to_string(), public_key: key.to_string(), address, zone }))
+}
+
+impl Waiting {
+    /// Returns false if the list is full.
+    pub(crate) fn note(&self, id: NodeId, node: pb::WaitingNode, now: Instant) -> bool {
+        let mut nodes = self.current(now);
+        let has_room = nodes.len() < LISTED_MAX || nodes.contains_key(&id);
+        if has_room {
+            nodes.insert(id, (node, now));
+        }
+        has_room
+    }
+
+    /// Those that the descriptor does not name.
+    pub(crate) fn list(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
+        let mut nodes = self.current(now);
+        nodes.retain(|id, _| descriptor.node_key(*id).is_none());
+        nodes.values().map(|(node, _)| node.clone()).collect()
+    }
+
+    fn current(
+        &self,
+        now: Instant,
+    ) -> MutexGuard<'_, BTreeMap<NodeId, (pb::WaitingNode, Instant)>> {
+        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        nodes.retain(|_, (_, at)| now.saturating_duration_since(*at) < LISTED_FOR);
+        nodes
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use coffer_join::token::JoinToken;
+    use coffer_model::signing::Signer as _;
+
+    use super::*;
+
+    #[test]
+    fn the_list_is_bounded_and_forgets_silent_nodes() {
+        let (waiting, start) = (Waiting::default(), Instant::now());
+        let note = |number: usize, at| {
+            let id = NodeId::from_bytes((number as u128).to_le_bytes());
+            waiting.note(id, pb::WaitingNode::default(), at)
+        };
+        assert!((0..LISTED_MAX).all(|number| note(number, start)));
+        assert!(!note(LISTED_MAX, start));
+        assert!(note(0, start + LISTED_FOR / 2), "a listed node can repeat its announcement");
+        assert!(note(LISTED_MAX, start + LISTED_FOR));
+        assert_eq!(waiting.current(start + LISTED_FOR).len(), 2);
+    }
+
+    #[test]
+    fn an_announcement_cannot_steer_a_terminal_or_carry_an_unusable_key() {
+        let key = JoinToken::random().unwrap().public_key().as_bytes().to_vec().into();
+        let (id, address) = (vec![1; 16].into(), "node:7422".to_owned());
+        let good = internal::WaitingNode { id, key, address, zone: "Zürich 1".to_owned() };
+        assert!(checked(&good).is_some());
+        for bad in [
+            internal::WaitingNode { id: vec![1; 15].into(), ..good.clone() },
+            internal::WaitingNode { key: vec![0; 32].into(), ..good.clone() },
+            internal::WaitingNode { address: "a".repeat(300), ..good.clone() },
+            internal::WaitingNode { zone: "\u{1b}[2J".to_owned(), ..good.clone() },
+        ] {
+            assert!(checked(&bad).is_none(), "{bad:?}");
+        }
+    }
+}
