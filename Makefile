@@ -12,7 +12,7 @@ setup: ## Install what is missing: system packages, RocksDB, test tools
 
 build: ## Build the `coffer` binary: target/release/coffer
 	@scripts/setup build
-	@scripts/say "building coffer (the first time some twenty minutes on two cores)"
+	@scripts/say "building coffer (the first build takes 20 to 45 minutes on two cores)"
 	@cargo build --release --locked -p coffer
 
 dist: ## Build it as it is published, optimised as a whole: target/dist/coffer
