@@ -11,7 +11,7 @@ use coffer_proto::{internal, v1 as pb};
 
 /// Three times the longest pause between two announcements.
 const LISTED_FOR: Duration = Duration::from_secs(45);
-/// Whoever has the join token can make up any number of nodes.
+/// A holder of the join token can announce any number of nodes.
 const LISTED_MAX: usize = 128;
 
 #[derive(Debug, Default)]

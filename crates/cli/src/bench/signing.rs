@@ -98,7 +98,7 @@ pub(super) async fn measure(
             side.session.mkdir(&path(&format!("{}/{round}", side.home))?, false).await?;
         }
         for (index, (_, work)) in WORKS.into_iter().enumerate() {
-            // Whoever is second inherits the background work of the first.
+            // The order alternates, because the second user inherits background work from the first.
             for turn in if round % 2 == 0 { [0, 1] } else { [1, 0] } {
                 let (side, before) = (&mut sides[turn], seconds()?);
                 let amount = side.run(args, work, round, &pattern).await?;

@@ -157,7 +157,7 @@ impl Admission<'_> {
         Ok(())
     }
 
-    /// Read anew each time, because it may be provided only while the cluster is resized.
+    /// Read again each time, because it may be provided only while the cluster is resized.
     fn key(&self, cluster: &Administration) -> Result<ProcessKey> {
         let manual = "the authority has no administrator key; run `coffer node add`";
         let dir = self.config.administrator.as_deref().context(manual)?;

@@ -61,7 +61,7 @@ impl SigningPin {
         *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner) = until;
     }
 
-    /// Whether the cluster has just said that it does not sign, and may say so.
+    /// Whether to use unsigned calls for now. Never true once signed answers are required.
     pub(crate) fn is_unsupported(&self) -> bool {
         let until = *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner);
         until.is_some_and(|it| Instant::now() < it) && !self.is_required()

@@ -47,7 +47,7 @@ pub(super) struct Length {
     pub(super) gap_ms_max: u64,
     /// How often administrators change the group, at most.
     pub(super) changes_max: u64,
-    /// How long a run may take in simulated time; what takes longer is stuck.
+    /// The run's timeout, in simulated time.
     pub(super) time_max: Duration,
     /// Further clients, which share the hosts and sessions of the first four. With any, every client cross-checks.
     pub(super) crowd: usize,
