@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "coffer/v1/directory.proto",
     "coffer/v1/chunk.proto",
     "coffer/v1/login.proto",
@@ -16,6 +16,7 @@ const FILES: [&str; 15] = [
     "coffer/v1/peers.proto",
     "coffer/internal/v1/audit.proto",
     "coffer/internal/v1/authority.proto",
+    "coffer/internal/v1/backup.proto",
     "coffer/internal/v1/member.proto",
     "coffer/internal/v1/storage.proto",
 ];

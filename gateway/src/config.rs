@@ -24,6 +24,9 @@ pub struct Config {
     pub successors: Option<PathBuf>,
     /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
+    /// `restored_member`: Address of a restored metadata member that no known descriptor lists.
+    pub restored_member: Option<String>,
+
     /// `tls.ca`: Trusted CA certificates (PEM).
     ///
     /// `tls.certificate`: This server's certificate (PEM).
@@ -53,6 +56,7 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
         descriptor: reader.path("descriptor"),
         successors: reader.optional_path("successors"),
         moved: Moved::read(reader),
+        restored_member: reader.optional_host_port("restored_member"),
         tls: reader.table("tls", |tls| TlsFiles {
             ca: tls.path("ca"),
             certificate: tls.path("certificate"),

@@ -49,6 +49,8 @@ pub(crate) struct Members {
     tls: Arc<LiveTls>,
     /// Members that are elsewhere than the descriptor says.
     moved: Moved,
+    /// A restored member that the descriptor may not list yet.
+    restored: Option<String>,
     first: First,
     authenticator: Arc<Authenticator>,
 }
@@ -92,7 +94,7 @@ impl First {
 
 /// One member.
 struct MemberConnection {
-    id: MemberId,
+    id: Option<MemberId>,
     address: String,
     channel: Channel,
     /// For calls that do not end, which would leave the others no room.
@@ -104,16 +106,17 @@ impl Members {
         members: &[Member],
         tls: &Arc<LiveTls>,
         moved: Moved,
+        restored: Option<String>,
         authenticator: Arc<Authenticator>,
     ) -> Result<Self, Error> {
-        let connections = RwLock::new(connect(members, tls, &moved)?.into());
+        let connections = RwLock::new(connect(members, restored.as_deref(), tls, &moved)?.into());
         let (tls, first) = (Arc::clone(tls), First::default());
-        Ok(Self { connections, tls, moved, first, authenticator })
+        Ok(Self { connections, tls, moved, restored, first, authenticator })
     }
 
     /// Takes up the members of another descriptor.
     pub(crate) fn follow(&self, members: &[Member]) {
-        match connect(members, &self.tls, &self.moved) {
+        match connect(members, self.restored.as_deref(), &self.tls, &self.moved) {
             Ok(connections) => {
                 *self.connections.write().unwrap_or_else(PoisonError::into_inner) =
                     connections.into();
@@ -164,7 +167,9 @@ impl Members {
     {
         let mut last = status(Code::Unavailable, NO_MEMBER, "the cluster has no members", &[]);
         let connections = self.connections();
-        let preferred = connections.iter().position(|connection| Some(connection.id) == preferred);
+        let preferred = connections
+            .iter()
+            .position(|connection| preferred.is_some() && connection.id == preferred);
         let first = preferred.unwrap_or_else(|| self.first.at());
         for turn in 0..connections.len() {
             let at = (first + turn) % connections.len();
@@ -221,22 +226,26 @@ impl Members {
 
 fn connect(
     members: &[Member],
+    restored: Option<&str>,
     tls: &Arc<LiveTls>,
     moved: &Moved,
 ) -> Result<Vec<MemberConnection>, ChannelError> {
-    let connection = |member: &Member| {
+    let connection = |(id, address): (Option<MemberId>, &str)| {
         let options =
             ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
-        let (at, host) = (moved.present(&member.address), host_of(&member.address));
+        let (at, host) = (moved.present(address), host_of(address));
         let connect = || connect_lazy(at, host, tls, &options);
         Ok(MemberConnection {
-            id: member.id,
-            address: member.address.clone(),
+            id,
+            address: address.to_owned(),
             channel: connect()?,
             streams: connect()?,
         })
     };
-    members.iter().map(connection).collect()
+    let unlisted =
+        restored.filter(|address| members.iter().all(|member| member.address != *address));
+    let listed = members.iter().map(|member| (Some(member.id), member.address.as_str()));
+    listed.chain(unlisted.map(|address| (None, address))).map(connection).collect()
 }
 
 pub(crate) struct Passed<M> {

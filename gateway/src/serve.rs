@@ -175,8 +175,13 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .map_err(|source| Error::Listen { address: config.listen, source })?;
 
     let authenticator = Arc::new(Authenticator::new(cluster_id));
-    let members =
-        Arc::new(Members::new(&latest.members, &tls, config.moved, Arc::clone(&authenticator))?);
+    let members = Arc::new(Members::new(
+        &latest.members,
+        &tls,
+        config.moved,
+        config.restored_member,
+        Arc::clone(&authenticator),
+    )?);
     let cluster = Arc::new(Cluster::new(cluster_id, descriptor, Arc::clone(&members), &tls));
     let watch = Watch::start(WatchOptions {
         methods: coffer_proto::methods(),

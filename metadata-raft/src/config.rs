@@ -46,6 +46,9 @@ pub struct Config {
     pub replaces: Option<String>,
     /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
+    /// `restored_member`: Address of a restored metadata member that no known descriptor lists.
+    pub restored_member: Option<String>,
+
     /// `wait_until_named`: If not in the descriptor, wait to be added instead of exiting.
     pub wait_until_named: bool,
     /// `audit.keep`: Retention of the cluster audit log, space permitting.
@@ -155,6 +158,7 @@ impl Config {
             join_token_file,
             replaces,
             moved: Moved::read(reader),
+            restored_member: reader.optional_host_port("restored_member"),
             wait_until_named: reader.bool_or("wait_until_named", false),
             audit_keep: reader.table("audit", |audit| {
                 audit.duration_ms("keep", DAY_MS..=3650 * DAY_MS, 90 * DAY_MS)
@@ -179,6 +183,11 @@ impl Config {
     /// Where a member that the policy let in keeps the descriptors that name it, until it has the log.
     pub(crate) fn joined_file(&self) -> PathBuf {
         self.data_dir.join("successors")
+    }
+
+    /// An empty file that exists while the store may be a restored one that is not accepted yet.
+    pub(crate) fn restored_file(&self) -> PathBuf {
+        self.data_dir.join("restored")
     }
 
     /// Where the database stands.

@@ -12,13 +12,17 @@ mod config;
 mod context;
 mod member;
 mod raft;
+mod recovery;
 mod rpc;
 mod storage;
 mod tasks;
 mod threads;
 
-pub use crate::cluster::group::{GroupError, ROLE, member_id};
+pub use crate::cluster::group::{GroupError, ROLE, known_descriptor, member_id};
 pub use crate::storage::store::StoreError;
 pub use config::{Config, DetectionConfig, LogLimits, Timing, read_config};
 pub use member::{MemberError, run};
+pub use recovery::restore::{
+    Replay, Restore, RestoreError, RestoredMember, Summary, restore_volume,
+};
 pub use storage::integrity::trust_state;

@@ -21,8 +21,10 @@ use coffer_join::{Asking, JoinError, Newcomer};
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;
 use coffer_model::signing::Signer;
+use coffer_proto::MESSAGE_BYTES_MAX;
 use coffer_proto::internal::MemberStage;
 use coffer_proto::internal::audit_sync_service_server::AuditSyncServiceServer;
+use coffer_proto::internal::backup_service_server::BackupServiceServer;
 use coffer_proto::internal::join_service_server::JoinServiceServer;
 use coffer_proto::v1::audit_service_server::AuditServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
@@ -62,9 +64,12 @@ use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
 use crate::raft::read_index::Reads;
 use crate::raft::voting::Voting;
+use crate::recovery::former::FormerMembers;
+use crate::recovery::waiting::{OpenError, Waiter};
 use crate::rpc::acts;
 use crate::rpc::admin::Admin;
 use crate::rpc::audit::Audit;
+use crate::rpc::backup::Backups;
 use crate::rpc::cluster::Cluster;
 use crate::rpc::directory::Directory;
 use crate::rpc::directory::listing::Listings;
@@ -86,6 +91,7 @@ use crate::tasks::election::{self, HandOver};
 use crate::tasks::membership::Following;
 use crate::tasks::probe::Greeter;
 use crate::tasks::voting::Candidacy;
+use crate::threads::blocking;
 
 /// How long requests that are under way at the end may take.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,9 +100,11 @@ const BACKLOG: u32 = 1024;
 /// How long the database may take to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Calls by which members keep each other up to date, and nodes themselves.
-const QUIET: [&str; 21] = [
+const QUIET: [&str; 23] = [
     "/coffer.internal.v1.AuditSyncService/ExchangeRecords",
     "/coffer.internal.v1.AuditSyncService/FlushEvents",
+    "/coffer.internal.v1.BackupService/ListChunks",
+    "/coffer.internal.v1.BackupService/ReadMetadata",
     "/coffer.internal.v1.MemberService/AppendEvents",
     "/coffer.internal.v1.MemberService/Greet",
     "/coffer.internal.v1.MemberService/Append",
@@ -122,13 +130,32 @@ const APPEND_ENTRIES_MAX: u64 = 64;
 
 /// Runs a member until `shutdown`, or until it cannot go on.
 pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> {
-    if !join_if_new(&config, &shutdown).await? {
+    if !wait_if_restored(&config, &shutdown).await? || !join_if_new(&config, &shutdown).await? {
         return Ok(());
     }
     let policy = LogPolicy::of(config.log);
     let socket = ListenSocket::reserve(config.listen);
     let socket = socket.map_err(|source| listen_failed(config.listen, source))?;
     Running::start(config, policy, socket).await?.until(&shutdown).await
+}
+
+/// On a restored volume, waits until administrators accept the recovery. Returns whether to go on.
+async fn wait_if_restored(config: &Config, shutdown: &Shutdown) -> Result<bool, MemberError> {
+    if !config.restored_file().exists() {
+        return Ok(true);
+    }
+    let setup = config.clone();
+    let opened = blocking(move || Waiter::open(setup)).await;
+    match opened.map_err(|error| MemberError::Task(error.to_string()))? {
+        Ok(None) => {}
+        Ok(Some(waiter)) => {
+            let served = waiter.serve(shutdown).await;
+            close(served.map_err(|source| listen_failed(config.listen, source))?).await;
+        }
+        Err(OpenError::Restore(error)) => return Err(error.into()),
+        Err(OpenError::Tls(error)) => return Err(error.into()),
+    }
+    Ok(!shutdown.is_cancelled())
 }
 
 /// Where this volume was never a member's: asks for the place of a lost one, or waits for a place, as the
@@ -157,7 +184,13 @@ pub(crate) async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<
         newcomer: Newcomer::Member { id: member_id(&identity), replaces },
         key: identity.public_key(),
         token: token.as_ref(),
-        members: &records.descriptor.members,
+        members: records
+            .descriptor
+            .members
+            .iter()
+            .map(|it| it.address.clone())
+            .chain(config.restored_member.clone())
+            .collect(),
     };
     let joining = coffer_join::join(asking, records.first, shutdown);
     let joined = alive_while(config.health_listen, joining)
@@ -369,6 +402,12 @@ impl Running {
             recent: Arc::clone(&recent),
             is_signing: Arc::default(),
         };
+        let backups = Backups::new(
+            context.clone(),
+            reads.clone(),
+            Arc::clone(&store),
+            opaque.backup_secret(),
+        );
         let login = Login {
             context: context.clone(),
             reads: reads.clone(),
@@ -418,6 +457,9 @@ impl Running {
         let services =
             routes(directory, login.clone(), cluster, internal, snapshots, admin, &health)
                 .add_service(JoinServiceServer::new(join))
+                .add_service(
+                    BackupServiceServer::new(backups).max_encoding_message_size(MESSAGE_BYTES_MAX),
+                )
                 .add_service(AuditServiceServer::new(audit.clone()))
                 .add_service(AuditSyncServiceServer::new(audit))
                 .add_service(PeersServiceServer::new(peers));
@@ -432,6 +474,12 @@ impl Running {
                     tracing::warn!(%error, "the health server stopped");
                 }
             });
+        }
+        // A simulation has no network for it.
+        if collect != Collect::Nothing {
+            let former =
+                FormerMembers::new(context.clone(), reads.clone(), &tls, config.moved.clone());
+            tasks.spawn("former members", former.watch(tasks.token()));
         }
         tasks.spawn("certificates", tls.watch(RELOAD_EVERY, tasks.token()));
         let log_of_metrics = log.clone();

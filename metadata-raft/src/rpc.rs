@@ -3,6 +3,7 @@
 pub(crate) mod acts;
 pub(crate) mod admin;
 pub(crate) mod audit;
+pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod directory;
 pub(crate) mod join;

@@ -4,6 +4,7 @@ pub(crate) mod codec;
 pub(crate) mod integrity;
 pub(crate) mod log;
 pub(crate) mod machine;
+pub(crate) mod point;
 pub(crate) mod recent;
 pub(crate) mod snapshot;
 pub(crate) mod state_hash;

@@ -96,7 +96,7 @@ pub const CONTENT_BYTES_MAX: usize = 4 << 20;
 
 /// The reasons of refusals that tell of an attack, a fault or overload. Each has a counter from the start, and
 /// stands in docs/operations.md.
-pub const REFUSALS: [&str; 56] = [
+pub const REFUSALS: [&str; 58] = [
     "AMBIGUOUS_SEAT",
     "BUNDLE_REJECTED",
     "CAPACITY_FULL",
@@ -118,6 +118,7 @@ pub const REFUSALS: [&str; 56] = [
     "LOGIN_EXPIRED",
     "NAME_NOT_ALLOWED",
     "NOT_AN_ADMINISTRATOR",
+    "NOT_A_BACKUP",
     "NOT_A_HOLDER",
     "NOT_A_MEMBER",
     "NOT_A_SIBLING",
@@ -130,6 +131,7 @@ pub const REFUSALS: [&str; 56] = [
     "NO_QUORUM",
     "OTHER_LOG",
     "OVERLOADED",
+    "RESTORED",
     "ROLLED_BACK",
     "SESSION_CLOSED",
     "SESSION_ENDED",
@@ -156,7 +158,7 @@ pub const REFUSALS: [&str; 56] = [
 ];
 
 /// The other reasons: mistakes of callers, and answers that belong to normal work. They are counted together.
-pub const OTHER_REASONS: [&str; 106] = [
+pub const OTHER_REASONS: [&str; 108] = [
     "ANSWER_TOO_LARGE",
     "ANSWER_UNREADABLE",
     "ARCHIVE_TOO_LARGE",
@@ -194,6 +196,7 @@ pub const OTHER_REASONS: [&str; 106] = [
     "LISTING_GONE",
     "LOGIN_MESSAGE",
     "MALFORMED",
+    "MEMBER_RUNNING",
     "NAME",
     "NAME_INVALID",
     "NAME_TAKEN",
@@ -207,6 +210,7 @@ pub const OTHER_REASONS: [&str; 106] = [
     "NOT_FOUND",
     "NOT_INDEXED",
     "NOT_NEXT",
+    "NOT_RESTORED",
     "NO_CLUSTER",
     "NO_HISTORY",
     "NO_MEMBER",

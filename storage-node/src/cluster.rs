@@ -17,6 +17,7 @@ use coffer_model::descriptor::{Descriptor, DescriptorError, Followed, SignedDesc
 use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
+use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::moved::Moved;
@@ -24,6 +25,8 @@ use coffer_tickets::MemberKeys;
 
 /// Where the descriptors after the first stand on the volume.
 pub(crate) const FOLDER: &str = DESCRIPTORS;
+/// Descriptors in one report.
+const SUCCESSORS_MAX: usize = 64;
 
 /// Why something that members said of the cluster was not taken up.
 #[derive(Debug, thiserror::Error)]
@@ -85,6 +88,8 @@ pub(crate) struct Cluster {
     is_unknown: AtomicBool,
     /// Members that are elsewhere than the descriptor says.
     moved: Moved,
+    /// A restored member that the descriptor may not list yet.
+    restored: Option<String>,
 }
 
 impl Cluster {
@@ -116,12 +121,44 @@ impl Cluster {
             view: RwLock::new(view),
             is_unknown: AtomicBool::new(false),
             moved: Moved::default(),
+            restored: None,
         })
     }
 
     /// The same cluster, with members that are elsewhere than the descriptor says.
-    pub(crate) fn with_moved(self, moved: Moved) -> Self {
-        Self { moved, ..self }
+    pub(crate) fn with_addresses(self, moved: Moved, restored: Option<String>) -> Self {
+        Self { moved, restored, ..self }
+    }
+
+    /// The addresses at which members are asked.
+    pub(crate) fn member_addresses(&self) -> Vec<String> {
+        let mut addresses: Vec<String> =
+            self.view().descriptor.members.iter().map(|it| it.address.clone()).collect();
+        addresses.extend(self.restored.clone().filter(|restored| !addresses.contains(restored)));
+        addresses
+    }
+
+    /// The timeline that the node follows.
+    pub(crate) fn timeline(&self) -> u64 {
+        self.followed().timeline()
+    }
+
+    /// The timeline that valid descriptors among these lead to.
+    pub(crate) fn timeline_after(&self, signed: &[Bytes]) -> u64 {
+        let mut followed = self.followed().clone();
+        // `learn_descriptors` reports an invalid one.
+        let _ = followed.follow(&self.id, signed);
+        followed.timeline()
+    }
+
+    /// The signed descriptors after the one with this number, for a restored member that lacks them.
+    pub(crate) fn successors(&self, after: u64) -> Vec<Bytes> {
+        let numbers =
+            (after.saturating_add(1)..=self.view().descriptor.number).take(SUCCESSORS_MAX);
+        numbers
+            .map_while(|number| std::fs::read(self.folder.join(descriptor_name(number))).ok())
+            .map(Bytes::from)
+            .collect()
     }
 
     /// Where the member is that the descriptor names at `address`.
@@ -163,6 +200,10 @@ impl Cluster {
             tracing::info!(number = next.number, "descriptor updated");
             *self.followed() = followed;
             let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+            if Recovery::between(&view.descriptor, &next).is_some() {
+                // The restored state may have an earlier layout.
+                view.layouts = Arc::new([]);
+            }
             view.descriptor = Arc::new(next);
         }
         Ok(())

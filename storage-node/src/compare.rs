@@ -60,6 +60,7 @@ pub(crate) struct Schedule {
     pub(crate) compare_every: Duration,
     /// How often it is looked whether there is something to do.
     pub(crate) look_every: Duration,
+    pub(crate) keep_purged: Duration,
 }
 
 /// What a member answered, checked for what can be checked.
@@ -187,7 +188,7 @@ impl<D: Disk> Comparer<D> {
             parts,
             schedule,
             members,
-            forgetter: Forgetter::new(schedule.look_every),
+            forgetter: Forgetter::new(schedule.look_every, schedule.keep_purged),
             sweep: None,
             due: Instant::now(),
             due_when_full: Instant::now(),

@@ -46,6 +46,7 @@ use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::disk::Disk;
+use crate::forget::Keep;
 use crate::history::History;
 use crate::index::QUARANTINED;
 use crate::members::{Connections, Failure, Members};
@@ -88,6 +89,8 @@ pub(crate) struct Completer<D: Disk> {
     lost: Lost,
     /// The number of the last report, or of a later one that members know.
     reported: u64,
+    /// The latest descriptor of a restored member, if one has refused the last report.
+    restored_knows: Option<u64>,
     /// For copies that the node lacked when it was started; none before a member has answered.
     wait: Option<Wait>,
 }
@@ -180,6 +183,7 @@ impl<D: Disk> Completer<D> {
             fetched: 0,
             lost: Lost::default(),
             reported: 0,
+            restored_knows: None,
             wait: None,
         }
     }
@@ -303,8 +307,9 @@ impl<D: Disk> Completer<D> {
         let totals = store.totals();
         let missing = store.index().count_missing(COUNTED_MAX);
         let surplus = store.index().count_surplus(COUNTED_MAX);
+        let keep = Keep::now(config.keep_purged, cluster, self.parts.node, store);
         let (surplus_bytes, surplus_held_until_ms) =
-            store.index().measure_surplus(surplus).unwrap_or_default();
+            store.index().measure_surplus(surplus, |chunk| keep.ms_of(chunk)).unwrap_or_default();
         // What cannot be looked up stays; the next report looks again.
         self.lost.retain(|chunk| store.index().is_missing(chunk).unwrap_or(true));
         let others = self.siblings.keys().copied().filter(|other| *other != self.parts.node);
@@ -355,27 +360,48 @@ impl<D: Disk> Completer<D> {
             mark: history.mark(),
             other_log: history.is_other(),
             lost_chunks: lost,
+            successors: self
+                .restored_knows
+                .map(|known| cluster.successors(known))
+                .unwrap_or_default(),
             lost_chunk_ids: lost_ids
                 .iter()
                 .map(|chunk| Bytes::copy_from_slice(chunk.as_bytes()))
                 .collect(),
         };
         // One member may know a later report where the next one is not there.
-        let later = AtomicU64::new(0);
+        let (later, restored_knows) = (AtomicU64::new(0), AtomicU64::new(u64::MAX));
         let answer = self
             .members
             .ask(|mut member| {
-                let (request, later) = (request.clone(), &later);
+                let (request, later, restored_knows) = (request.clone(), &later, &restored_knows);
                 async move {
                     let answer = member.report_node(request).await;
                     answer.map(tonic::Response::into_inner).inspect_err(|error| {
                         later.fetch_max(later_report(error).unwrap_or(0), Ordering::Relaxed);
+                        restored_knows.fetch_min(
+                            number_in(error, "RESTORED").unwrap_or(u64::MAX),
+                            Ordering::Relaxed,
+                        );
                     })
                 }
             })
             .await;
         self.reported = self.reported.max(later.into_inner());
+        self.restored_knows = Some(restored_knows.into_inner()).filter(|number| *number < u64::MAX);
         let answer = answer?;
+        let timeline = cluster.timeline_after(&answer.descriptors);
+        if answer.timeline < timeline {
+            return Err(Status::unavailable("the member is from before the latest recovery"));
+        }
+        if timeline > cluster.timeline() {
+            // Before the descriptor is stored, so that a crash in between repeats this.
+            history.follow_recovery(store).map_err(|error| Status::internal(error.to_string()))?;
+            tracing::warn!(
+                timeline,
+                "the cluster was recovered from an older state; comparing all chunks with it"
+            );
+        }
         self.parts.clock.learn(LogTime::from_unix_ms(answer.log_time_ms));
         // Before the layouts: without one, nothing is compared or forgotten.
         if let Err(error) = history.learn(&answer, store).await {
@@ -519,7 +545,7 @@ impl<D: Disk> Completer<D> {
         let mut left = chunks;
         while !left.is_empty() {
             let chunk_ids = left.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
-            let request = wire::PullChunksRequest { chunk_ids };
+            let request = wire::PullChunksRequest { chunk_ids, grant: Bytes::new() };
             let answer = contained(client.pull_chunks(request)).await?.into_inner();
             // Behind the last one that came the answer was full, or there is nothing.
             let Some(last) = answer.chunks.iter().rposition(|bytes| !bytes.is_empty()) else {
@@ -622,8 +648,12 @@ fn is_settled(noticed_unix_ms: u64, now_unix_ms: u64, settle_ms: u64) -> bool {
 /// The number of the later report for whose sake one was refused. A member may say any; from half of all numbers on
 /// there would soon be none left to go on with.
 fn later_report(refusal: &Status) -> Option<u64> {
-    let reason = reason_of(refusal).filter(|reason| reason.code == "STALE_REPORT")?;
-    reason.metadata.get("number")?.parse().ok().filter(|number| *number < u64::MAX / 2)
+    number_in(refusal, "STALE_REPORT").filter(|number| *number < u64::MAX / 2)
+}
+
+/// The fact `number` of a refusal for this reason.
+fn number_in(refusal: &Status, code: &str) -> Option<u64> {
+    reason_of(refusal).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
 }
 
 fn is_there(node: NodeId, siblings: &BTreeMap<NodeId, Sibling>, other: &NodeId) -> bool {

@@ -43,6 +43,8 @@ pub struct Config {
     pub settle: Duration,
     /// `hold`: How long uncommitted chunks are kept. Slower uploads resend them.
     pub hold: Duration,
+    /// `keep_purged`: How long chunks that no file refers to are kept, for restores. Shrinks to 0 between 20 % and 5 % of free space.
+    pub keep_purged: Duration,
     /// `compare_every`: Interval between full comparisons with the committed chunk references. Shorter while nearly full.
     pub compare_every: Duration,
     /// `scrub_every`: Minimum duration of a scrub pass, which verifies all stored data.
@@ -67,6 +69,9 @@ pub struct Config {
     pub zone: String,
     /// `moved`: Metadata members whose address has changed, as `OLD=NEW` pairs of `host:port`.
     pub moved: Moved,
+    /// `restored_member`: Address of a restored metadata member that no known descriptor lists.
+    pub restored_member: Option<String>,
+
     /// `wait_until_named`: If not in the descriptor, wait to be added instead of exiting.
     pub wait_until_named: bool,
 }
@@ -102,6 +107,7 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
         poll_every: reader.duration_ms("poll_every", 20..=10_000, 500),
         settle: reader.duration_ms("settle", 0..=60_000, 3000),
         hold: reader.duration_ms("hold", 1000..=7 * DAY_MS, HOLD_MS),
+        keep_purged: reader.duration_ms("keep_purged", 0..=365 * DAY_MS, 7 * DAY_MS),
         compare_every: reader.duration_ms("compare_every", 1000..=30 * DAY_MS, DAY_MS / 4),
         scrub_every: reader.duration_ms("scrub_every", 1000..=365 * DAY_MS, 7 * DAY_MS),
         scrub_bytes_per_second: reader.bytes_size(
@@ -122,6 +128,7 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
         replaces: reader.optional_string("replaces"),
         zone: reader.string_or_empty("zone"),
         moved: Moved::read(reader),
+        restored_member: reader.optional_host_port("restored_member"),
         wait_until_named: reader.bool_or("wait_until_named", false),
     })
 }

@@ -8,6 +8,8 @@
 //!
 //! While the members have another log than the one that the node has followed, nothing is forgotten (`history.rs`).
 //!
+//! A chunk that no file refers to is kept for `keep_purged`, because a backup may still refer to it ([`Keep`]).
+//!
 //! [`agreed`] decides, from values; the rest carries it out.
 
 use std::time::Duration;
@@ -24,8 +26,8 @@ use coffer_proto::internal as wire;
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::clock::LogClock;
-use crate::cluster::Cluster;
+use crate::clock::{LogClock, now_unix_ms};
+use crate::cluster::{Cluster, View};
 use crate::disk::Disk;
 use crate::history::History;
 use crate::members::Members;
@@ -35,17 +37,58 @@ use crate::store::{Store, StoreError};
 /// through. What is not released now mostly waits for others to prove their share.
 const LOOKS_AFTER_NOTHING: u32 = 10;
 
+/// Surplus chunks are kept for the whole time above this much free space, and not at all below the second, in per mille.
+const KEEP_FREE: (u128, u128) = (200, 50);
+
+/// How long surplus chunks are kept at the moment.
+pub(crate) struct Keep {
+    view: View,
+    node: NodeId,
+    ms: u64,
+}
+
+impl Keep {
+    pub(crate) fn now<D: Disk>(
+        keep_purged: Duration,
+        cluster: &Cluster,
+        node: NodeId,
+        store: &Store<D>,
+    ) -> Self {
+        let ms = if keep_purged.is_zero() {
+            0
+        } else {
+            shortened(keep_purged, store.totals().bytes, store.capacity_bytes())
+        };
+        Self { view: cluster.view(), node, ms }
+    }
+
+    /// A chunk that has moved to other nodes is not kept.
+    pub(crate) fn ms_of(&self, chunk: &ChunkId) -> u64 {
+        if self.ms > 0 && self.view.gives(self.node, chunk) { self.ms } else { 0 }
+    }
+}
+
+/// The time in ms shrinks with the free space, so that deleting always leads out of a full disk.
+fn shortened(keep: Duration, used_bytes: u64, capacity_bytes: u64) -> u64 {
+    let (whole, none) = KEEP_FREE;
+    let free = u128::from(capacity_bytes.saturating_sub(used_bytes)) * 1000
+        / u128::from(capacity_bytes.max(1));
+    let ms = keep.as_millis() * (free.clamp(none, whole) - none) / (whole - none);
+    u64::try_from(ms).unwrap_or(u64::MAX)
+}
+
 /// Where forgetting stands.
 pub(crate) struct Forgetter {
     look_every: Duration,
+    keep_purged: Duration,
     /// The last chunk that was asked about.
     after: Option<ChunkId>,
     next: Instant,
 }
 
 impl Forgetter {
-    pub(crate) fn new(look_every: Duration) -> Self {
-        Self { look_every, after: None, next: Instant::now() }
+    pub(crate) fn new(look_every: Duration, keep_purged: Duration) -> Self {
+        Self { look_every, keep_purged, after: None, next: Instant::now() }
     }
 
     /// Asks about some of what is surplus, and forgets what the members release. Says whether there is
@@ -65,10 +108,15 @@ impl Forgetter {
         };
         let listed = store.index().surplus(self.after.as_ref(), RELEASE_CHUNKS_MAX)?;
         self.after = listed.get(RELEASE_CHUNKS_MAX - 1).copied();
-        let mut asked = Vec::new();
+        let (keep, mut asked) = (Keep::now(self.keep_purged, cluster, node, store), Vec::new());
         for chunk in listed {
             let location = store.index().location(&ShardKey::replica(chunk))?;
-            if location.is_some_and(|location| location.keep_until < now) {
+            // A time from a clock that was far ahead must not keep a chunk until then.
+            let surplus_ms =
+                store.index().surplus_since(&chunk)?.unwrap_or(0).abs_diff(now_unix_ms());
+            if location.is_some_and(|location| location.keep_until < now)
+                && surplus_ms >= keep.ms_of(&chunk)
+            {
                 asked.push(chunk);
             }
         }
@@ -103,7 +151,9 @@ impl Forgetter {
                 tracing::debug!(chunks = forgotten, "chunks were forgotten");
             }
         }
-        if forgotten == 0 || self.after.is_none() {
+        // Chunks that are still kept do not hold up those behind them.
+        let is_skipping = asked.is_empty() && self.after.is_some();
+        if !is_skipping && (forgotten == 0 || self.after.is_none()) {
             self.next = Instant::now() + self.look_every * LOOKS_AFTER_NOTHING;
         }
         Ok(forgotten > 0)

@@ -6,7 +6,7 @@
 //!
 //! While the members have another log, the node serves and fetches as ever, and **forgets nothing**. Its mark stays what
 //! it is, however long the other log grows and however often the node is started: only an answer that confirms the mark
-//! replaces it. Members of releases that know of no marks change nothing.
+//! replaces it, or a recovery that administrators have signed. Members of releases that know of no marks change nothing.
 //!
 //! [`said`] decides what an answer means, from values; the rest carries it out.
 
@@ -183,6 +183,15 @@ impl History {
         tracing::warn!(position = end, "the metadata members were rolled back to an older state");
         store.take_up(&[], &[], 0, Some(end))?;
         self.begin_anew(store)
+    }
+
+    /// Administrators have accepted a recovery: the mark is dropped, and everything is compared with the restored state.
+    pub(crate) fn follow_recovery<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
+        store.index().remove_mark()?;
+        self.begin_anew(store)?;
+        let mut state = self.state();
+        (state.mark, state.doubt) = (None, None);
+        Ok(())
     }
 
     fn begin_anew<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {

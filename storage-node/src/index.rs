@@ -452,6 +452,19 @@ impl Index {
         Ok(())
     }
 
+    /// Durably removes the mark, from its file too.
+    pub(crate) fn remove_mark(&self) -> Result<(), IndexError> {
+        let mut kept = self.mark_kept.lock().unwrap_or_else(PoisonError::into_inner);
+        match std::fs::remove_file(self.path.join(KEPT_MARK)) {
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+            removed => removed.and_then(|()| sync_directory(&self.path)),
+        }
+        .map_err(|error| damaged(format!("cannot remove the mark: {error}")))?;
+        *kept = None;
+        self.db.delete_cf(self.family(META), MARK).map_err(|it| self.write_failed(it))?;
+        self.sync()
+    }
+
     /// Up to `limit` shards behind `after`, in the order of their keys.
     pub(crate) fn shards_after(
         &self,
@@ -483,7 +496,7 @@ impl Index {
         self.db.put_cf(self.family(META), PASS, encode(pass)).map_err(|it| self.write_failed(it))
     }
 
-    /// Notes what was found out about chunks, all or nothing. Of those that are noted as missing
+    /// Notes what was found out about chunks, all or nothing. Of those that are noted as missing or surplus
     /// already, the older time stays.
     pub(crate) fn note(&self, notes: &Notes<'_>) -> Result<(), IndexError> {
         let mut rows = WriteBatch::default();
@@ -500,7 +513,9 @@ impl Index {
             }
         }
         for chunk in notes.surplus {
-            rows.put_cf(self.family(SURPLUS), chunk.as_bytes(), b"");
+            if self.surplus_since(chunk)?.is_none() {
+                rows.put_cf(self.family(SURPLUS), chunk.as_bytes(), encode(&notes.noticed_unix_ms));
+            }
         }
         if let Some(cursor) = notes.cursor {
             rows.put_cf(self.family(META), CURSOR, encode(&cursor));
@@ -522,6 +537,15 @@ impl Index {
             .get_pinned_cf(self.family(SURPLUS), chunk.as_bytes())
             .map_err(|it| self.read_failed(it))?
             .is_some())
+    }
+
+    /// When a chunk was first found to be surplus. Rows written by earlier releases do not say.
+    pub(crate) fn surplus_since(&self, chunk: &ChunkId) -> Result<Option<u64>, IndexError> {
+        let row = self
+            .db
+            .get_pinned_cf(self.family(SURPLUS), chunk.as_bytes())
+            .map_err(|it| self.read_failed(it))?;
+        Ok(row.and_then(|row| decode("time", &row).ok()))
     }
 
     /// Chunks that are not missing any more.
@@ -589,16 +613,23 @@ impl Index {
         rows.take(limit).map(|_| 1).sum()
     }
 
-    /// The size of `count` surplus chunks, and when their last receipt expires. Chunk IDs are hashes, so the first ones are a
+    /// The size of `count` surplus chunks, and until when the last of them is kept. Chunk IDs are hashes, so the first ones are a
     /// fair sample.
-    pub(crate) fn measure_surplus(&self, count: u64) -> Result<(u64, u64), IndexError> {
+    pub(crate) fn measure_surplus(
+        &self,
+        count: u64,
+        keep_ms: impl Fn(&ChunkId) -> u64,
+    ) -> Result<(u64, u64), IndexError> {
         const SAMPLE: usize = 4096;
         let sample = self.surplus(None, SAMPLE)?;
         let (mut bytes, mut held_until_ms) = (0, 0);
         for chunk in &sample {
             if let Some(location) = self.location(&ShardKey::replica(*chunk))? {
                 bytes += u64::from(location.length);
-                held_until_ms = location.keep_until.unix_ms().max(held_until_ms);
+                let (since, keep_ms) =
+                    (self.surplus_since(chunk)?.filter(|_| keep_ms(chunk) > 0), keep_ms(chunk));
+                let kept_until_ms = since.map_or(0, |since| since.saturating_add(keep_ms));
+                held_until_ms = location.keep_until.unix_ms().max(kept_until_ms).max(held_until_ms);
             }
         }
         Ok((bytes.saturating_mul(count) / (sample.len() as u64).max(1), held_until_ms))

@@ -102,12 +102,11 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let descriptor = self.cluster.view().descriptor;
-        let members = &descriptor.members;
+        let members = self.cluster.member_addresses();
         let mut refusal = Status::unavailable("the cluster has no members");
         for turn in 0..members.len() {
             let at = (self.last + turn) % members.len();
-            match self.ask_one(&members[at].address, &call).await {
+            match self.ask_one(&members[at], &call).await {
                 Ok(answer) => {
                     self.last = at;
                     return Ok(answer);

@@ -226,7 +226,12 @@ async fn join_if_new(config: &Config, shutdown: &Shutdown) -> Result<bool, Error
         },
         key: identity.public_key(),
         token: token.as_ref(),
-        members: &latest.members,
+        members: latest
+            .members
+            .iter()
+            .map(|it| it.address.clone())
+            .chain(config.restored_member.clone())
+            .collect(),
     };
     let joining = coffer_join::join(asking, first, shutdown);
     let joined = alive_while(config.health_listen, joining).await.map_err(|source| {
@@ -251,7 +256,8 @@ impl Node {
         let id = NodeId::from_bytes(*identity.id());
         let cluster = Cluster::open(cluster, first, config.data_dir.join(cluster::FOLDER));
         let cluster = cluster.map_err(|error| Error::Descriptors(error.to_string()))?;
-        let cluster = Arc::new(cluster.with_moved(config.moved.clone()));
+        let cluster =
+            Arc::new(cluster.with_addresses(config.moved.clone(), config.restored_member.clone()));
         if cluster.view().descriptor.node_key(id) != Some(identity.public_key()) {
             return Err(Error::NotNamed(id));
         }
@@ -346,8 +352,11 @@ impl Node {
         let caught_up = Arc::new(CaughtUp::default());
         let health = Health::new().await.with_metrics(watch.metrics());
         let (listen, health_listen, totals) = (config.listen, config.health_listen, store.totals());
-        let schedule =
-            Schedule { compare_every: config.compare_every, look_every: config.poll_every };
+        let schedule = Schedule {
+            compare_every: config.compare_every,
+            look_every: config.poll_every,
+            keep_purged: config.keep_purged,
+        };
         let comparer = Comparer::new(
             compare::Parts {
                 cluster: Arc::clone(&cluster),

@@ -1,13 +1,17 @@
-//! The node's two services: chunks for whoever has a ticket, and copies for siblings.
+//! The node's two services: chunks for whoever has a ticket, and copies for siblings and backups.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
+use coffer_model::backup::BackupGrant;
 use coffer_model::chunk::{ChunkError, SEALED_BYTES_MAX, SealedChunk};
+use coffer_model::encoding::decode;
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::time::LogTime;
 use coffer_proto::internal::sibling_service_server::SiblingService;
-use coffer_proto::internal::{PullChunksRequest, PullChunksResponse};
+use coffer_proto::internal::{
+    PullChunksRequest, PullChunksResponse, RestoreChunksRequest, RestoreChunksResponse,
+};
 use coffer_proto::v1::chunk_service_server::ChunkService;
 use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER_CALL, v1 as pb};
 use coffer_service::grpc::pace::hold_until_taken;
@@ -19,7 +23,7 @@ use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
 use crate::callers::{Callers, shrink};
-use crate::clock::LogClock;
+use crate::clock::{LogClock, now_unix_ms};
 use crate::cluster::Cluster;
 use crate::disk::Disk;
 use crate::run::ROLE;
@@ -76,6 +80,23 @@ impl<D: Disk> Served<D> {
         }
         let message = "the layout does not assign these chunks to this storage node";
         Err(status(Code::FailedPrecondition, "NOT_A_HOLDER", message, &[]))
+    }
+
+    /// Admits a backup process to which a member has given this grant.
+    fn admit_backup<T>(&self, request: &Request<T>, grant: &[u8]) -> Result<(), Status> {
+        let (cluster, descriptor) = (self.cluster.id(), self.cluster.view().descriptor);
+        let granted = decode::<BackupGrant>("grant", grant).ok().zip(calling_process(request));
+        if granted.is_some_and(|(grant, caller)| {
+            grant.admits(cluster, &descriptor, &caller.to_string(), now_unix_ms())
+        }) {
+            return Ok(());
+        }
+        Err(status(
+            Code::PermissionDenied,
+            "NOT_A_BACKUP",
+            "the backup grant is invalid or has expired",
+            &[],
+        ))
     }
 
     /// Until when a chunk that is stored now is kept.
@@ -142,6 +163,22 @@ fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
 }
 
+/// The bytes of the chunks that one call brings, if they are within the limits.
+fn checked_bytes(chunks: &[Bytes]) -> Result<usize, Status> {
+    let bytes: usize = chunks.iter().map(Bytes::len).sum();
+    if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
+        return Err(invalid(
+            "TOO_MANY_CHUNKS",
+            "at most 256 chunks and 4 MiB are allowed per call",
+        ));
+    }
+    if chunks.iter().any(Bytes::is_empty) {
+        // An answer that brings none would look the same.
+        return Err(invalid("CHUNK_EMPTY", "a chunk must not be empty"));
+    }
+    Ok(bytes)
+}
+
 /// Says in the audit log how many chunks a call is about.
 fn about<T>(request: &Request<T>, chunks: usize) {
     note(request, |subject| subject.object = Some(format!("{chunks} chunks")));
@@ -183,17 +220,7 @@ impl<D: Disk> ChunkService for Service<D> {
         self.0.belongs()?;
         let admitted = self.0.authorizer.admit(&request, &request.get_ref().ticket).await?;
         let pb::PutChunksRequest { chunks, layout_version, .. } = request.into_inner();
-        let bytes: usize = chunks.iter().map(Bytes::len).sum();
-        if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
-            return Err(invalid(
-                "TOO_MANY_CHUNKS",
-                "at most 256 chunks and 4 MiB are allowed per call",
-            ));
-        }
-        if chunks.iter().any(Bytes::is_empty) {
-            // An answer that brings none would look the same.
-            return Err(invalid("CHUNK_EMPTY", "a chunk must not be empty"));
-        }
+        let bytes = checked_bytes(&chunks)?;
         let _room = self.1.room(bytes)?;
         let keep_until = self.0.keep_until()?;
         let chunks = hash_all(chunks).await?;
@@ -264,12 +291,35 @@ fn stored(id: &ChunkId, receipt: Option<Vec<u8>>) -> pb::Stored {
 
 #[tonic::async_trait]
 impl<D: Disk> SiblingService for Service<D> {
+    async fn restore_chunks(
+        &self,
+        request: Request<RestoreChunksRequest>,
+    ) -> Result<Response<RestoreChunksResponse>, Status> {
+        about(&request, request.get_ref().chunks.len());
+        self.0.belongs()?;
+        self.0.admit_backup(&request, &request.get_ref().grant)?;
+        let chunks = request.into_inner().chunks;
+        checked_bytes(&chunks)?;
+        self.0
+            .store
+            .put(hash_all(chunks).await?, self.0.keep_until()?)
+            .await
+            .map_err(store_status)?;
+        Ok(Response::new(RestoreChunksResponse {}))
+    }
+
     async fn pull_chunks(
         &self,
         request: Request<PullChunksRequest>,
     ) -> Result<Response<PullChunksResponse>, Status> {
         about(&request, request.get_ref().chunk_ids.len());
         self.0.belongs()?;
+        if !request.get_ref().grant.is_empty() {
+            self.0.admit_backup(&request, &request.get_ref().grant)?;
+            let chunks =
+                self.0.read_all(parse_ids(&request.get_ref().chunk_ids, CHUNKS_PER_CALL)?).await?;
+            return Ok(in_pieces(PullChunksResponse { chunks }));
+        }
         let view = self.0.cluster.view();
         let sibling = calling_process(&request);
         // A simulated network says who calls without certificates.

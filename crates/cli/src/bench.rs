@@ -28,6 +28,7 @@ use signing::SigningArgs;
 use table::Table;
 use works::Works;
 
+mod backup;
 mod ceilings;
 mod cpu;
 mod failover;
@@ -66,6 +67,8 @@ pub(crate) enum BenchCommand {
     Repair(RepairArgs),
     /// Measure the CPU time that signed answers and cross-checks add
     Signing(SigningArgs),
+    /// Measure the CPU time, memory and disk space of backups
+    Backup(backup::BackupArgs),
 }
 
 /// `coffer bench`
@@ -183,6 +186,10 @@ async fn measure_one(
         }
         BenchCommand::Repair(args) => {
             let measured = repair::measure(args, folder, cluster).await?;
+            (measured.json(), measured.text())
+        }
+        BenchCommand::Backup(args) => {
+            let measured = backup::measure(args, folder, cluster).await?;
             (measured.json(), measured.text())
         }
         BenchCommand::Signing(args) => {

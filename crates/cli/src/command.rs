@@ -5,6 +5,8 @@
 
 pub(crate) mod account;
 pub(crate) mod admin;
+#[cfg(feature = "server")]
+pub(crate) mod backup;
 pub(crate) mod cluster;
 pub(crate) mod examples;
 pub(crate) mod files;
@@ -315,7 +317,7 @@ pub(crate) enum Command {
     /// Add, drain and remove storage nodes
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Add, replace and remove metadata members
+    /// Add, replace, remove and restore metadata members
     #[command(subcommand)]
     Member(MemberCommand),
     /// Show or change the placement of data on storage nodes
@@ -493,10 +495,10 @@ Exit codes:
   4  already exists
   5  conflict with a concurrent change
   6  permission denied
-  7  wrong password or recovery code
+  7  wrong password, recovery code or backup key
   8  not logged in, or session expired
   9  cluster unreachable or not ready
- 10  a server's response failed verification (forged, incomplete or stale)
+ 10  a server's response or a backup failed verification (forged, incomplete or stale)
  11  invalid name or argument
  12  not a directory, is a directory, or directory not empty
  13  local disk, file or clock error

@@ -86,8 +86,17 @@ fn refuse(error: &clap::Error) -> ! {
     #[cfg(not(feature = "server"))]
     if let Some(clap::error::ContextValue::String(name)) =
         error.get(clap::error::ContextKind::InvalidSubcommand)
-        && ["authority", "bench", "cluster-secrets", "dev", "gateway", "metadata", "storage"]
-            .contains(&name.as_str())
+        && [
+            "authority",
+            "backup",
+            "bench",
+            "cluster-secrets",
+            "dev",
+            "gateway",
+            "metadata",
+            "storage",
+        ]
+        .contains(&name.as_str())
     {
         let text = format!(
             "this is a client-only build; for `coffer {name}`, install without --no-default-features"

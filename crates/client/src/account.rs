@@ -604,8 +604,10 @@ impl Engine {
         let members = self.members(Some(name))?;
         let vault = verifier.fetch_own_vault(&members, &credentials, home).await?;
         members.confirm(Some(&credentials), Need::Warn).await?;
+        // An engine may be older than the latest descriptor, and the session must know its timeline.
+        let (_, successors) = members.descriptors.chain();
         Ok(SessionState {
-            pinned: self.pinned.clone(),
+            pinned: Pinned { successors, ..self.pinned.clone() },
             principal,
             name: name.clone(),
             home,

@@ -7,6 +7,7 @@
 
 mod alerts;
 pub(crate) mod audit;
+pub(crate) mod recovery;
 
 use coffer_model::descriptor::{Descriptor, Followed};
 use coffer_model::encoding::encode;

@@ -34,6 +34,7 @@ pub use account::{
 };
 pub use admin::Administration;
 pub use admin::audit::{AuditEvent, AuditEvents, LogCheck, LogReport};
+pub use admin::recovery::{Losses, LostChange};
 pub use coffer_crypto::session::{BearerToken, TokenCheck};
 pub use file::input::PieceStream;
 pub use file::reader::FileReader;

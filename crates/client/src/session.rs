@@ -16,6 +16,7 @@ use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 
 use self::shared::Shared;
+use crate::local::changes::ChangeLog;
 use crate::local::state_dir::StateDir;
 use crate::metadata::Metadata;
 use crate::session::state::SessionState;
@@ -119,6 +120,7 @@ impl Session {
     pub async fn save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {
+            connection.members.changes.iter().try_for_each(ChangeLog::save)?;
             connection.members.sync_file(true)?;
             connection.seen.save().map(|()| connection.verifier.checkpoints.save())
         })

@@ -125,7 +125,7 @@ impl MessageKeys {
 }
 
 /// Seals one message of the specification under a given salt.
-fn seal_message(
+pub(crate) fn seal_message(
     key: &[u8; 32],
     context: &[u8],
     salt: &[u8; SALT_BYTES],
@@ -151,7 +151,11 @@ fn seal_message(
 }
 
 /// Opens one message of the specification, all of it or nothing.
-fn open_message(key: &[u8; 32], context: &[u8], sealed: &[u8]) -> Result<Plaintext, CryptoError> {
+pub(crate) fn open_message(
+    key: &[u8; 32],
+    context: &[u8],
+    sealed: &[u8],
+) -> Result<Plaintext, CryptoError> {
     let (salt, rest) = sealed.split_first_chunk().ok_or(CryptoError::Tampered)?;
     let (commitment, frames) =
         rest.split_first_chunk::<COMMITMENT_BYTES>().ok_or(CryptoError::Tampered)?;

@@ -137,7 +137,7 @@ pub fn seal_vault_key(
     context: &VaultKeyContext,
     secret: &DirectorySecret,
 ) -> Result<Vec<u8>, CryptoError> {
-    seal_key(recipient, context, &secret.to_plaintext())
+    seal_key(recipient, &context.info(), &secret.to_plaintext())
 }
 
 /// As [`seal_vault_key`], of a file or directory.
@@ -147,15 +147,17 @@ pub fn seal_root_key(
     root: ObjectKey<'_>,
 ) -> Result<Vec<u8>, CryptoError> {
     match root {
-        ObjectKey::Directory(secret) => seal_key(recipient, context, &secret.to_plaintext()),
-        ObjectKey::File(key) => seal_key(recipient, context, &key.to_plaintext()),
+        ObjectKey::Directory(secret) => {
+            seal_key(recipient, &context.info(), &secret.to_plaintext())
+        }
+        ObjectKey::File(key) => seal_key(recipient, &context.info(), &key.to_plaintext()),
     }
 }
 
-fn seal_key(
+pub(crate) fn seal_key(
     recipient: &HpkePublicKey,
-    context: &VaultKeyContext,
-    secret: &Plaintext,
+    info: &[u8],
+    secret: &[u8],
 ) -> Result<Vec<u8>, CryptoError> {
     const REFUSED: CryptoError = CryptoError::Malformed("public key");
     let recipient =
@@ -163,12 +165,32 @@ fn seal_key(
     let (encapsulated, ciphertext) = single_shot_seal::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
         &OpModeS::Base,
         &recipient,
-        &context.info(),
+        info,
         secret,
         &[],
     )
     .map_err(|_| REFUSED)?;
     Ok([encapsulated.to_bytes().as_slice(), &ciphertext].concat())
+}
+
+pub(crate) fn open_key(
+    recipient: &HpkeSecret,
+    info: &[u8],
+    sealed: &[u8],
+) -> Result<Plaintext, CryptoError> {
+    let (encapsulated, ciphertext) =
+        sealed.split_at_checked(ENCAPSULATED_BYTES).ok_or(CryptoError::Tampered)?;
+    let encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated)
+        .map_err(|_| CryptoError::Tampered)?;
+    let opened = single_shot_open::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
+        &OpModeR::Base,
+        &recipient.scalar(),
+        &encapsulated,
+        info,
+        ciphertext,
+        &[],
+    );
+    opened.map(Plaintext::from).map_err(|_| CryptoError::Tampered)
 }
 
 /// Opens a vault's root key and checks it against the commitment of the signed vault record.
@@ -194,19 +216,7 @@ pub fn open_root_key(
     if sealed.len() != SEALED_VAULT_KEY_BYTES && sealed.len() != SEALED_FILE_KEY_BYTES {
         return Err(CryptoError::Tampered);
     }
-    let (encapsulated, ciphertext) = sealed.split_at(ENCAPSULATED_BYTES);
-    let encapsulated = <X25519HkdfSha256 as Kem>::EncappedKey::from_bytes(encapsulated)
-        .map_err(|_| CryptoError::Tampered)?;
-    let opened = single_shot_open::<AesGcm256, HkdfSha256, X25519HkdfSha256>(
-        &OpModeR::Base,
-        &recipient.scalar(),
-        &encapsulated,
-        &context.info(),
-        ciphertext,
-        &[],
-    )
-    .map_err(|_| CryptoError::Tampered)?;
-    let opened = Plaintext::from(opened);
+    let opened = open_key(recipient, &context.info(), sealed)?;
     let secret = if sealed.len() == SEALED_FILE_KEY_BYTES {
         ChildSecret::File(FileKey::from_plaintext(&opened)?)
     } else {

@@ -25,12 +25,14 @@
 //! println!("{plaintext:?}");
 //! ```
 
+pub mod backup;
 pub mod chunk;
 pub mod content;
 pub mod error;
 pub mod hpke;
 pub mod keyring;
 pub mod keys;
+pub mod local;
 pub mod login;
 pub mod names;
 pub mod padding;

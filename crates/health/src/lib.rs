@@ -65,7 +65,23 @@ pub fn count(findings: &[Finding], level: Level) -> usize {
 
 /// What is wrong with the metadata members.
 pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
+    if let Some(restored) = &status.restored_member {
+        return vec![Finding::problem(
+            format!(
+                "the restored metadata member at {} serves nobody until administrators accept it",
+                restored.address
+            ),
+            "run `coffer member accept` with the code that `coffer member restore` printed",
+        )];
+    }
     let mut found = Vec::new();
+    if status.recovery.is_some_and(|recovery| recovery.purging_suspended) {
+        found.push(Finding::warning(
+        "the cluster was recovered from an older state; nothing is purged and no space is freed",
+        "once no data is missed, run `coffer cluster set retention 30d`",
+    ));
+    }
+
     if !status.members.iter().any(|member| member.leader) {
         let fix = "restart metadata members until a majority is running";
         found.push(Finding::problem(
@@ -143,9 +159,8 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
                     "storage node {id}{at} has seen newer or different metadata than the members now have; it \
                      keeps all its chunks and frees no space"
                 ),
-                "restart the members from their newest volumes. If those are lost, either continue as is, or \
-                 discard the data known only to the lost metadata: stop each storage node in turn and delete its \
-                 `index` directory",
+                "restart the members from their newest volumes. If those are lost, accept the older state with \
+                 `coffer member restore` and `coffer member accept`",
             ));
         }
     }
@@ -185,6 +200,10 @@ pub fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
 
 /// Everything that is wrong or soon will be, the worst first.
 pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
+    if status.restored_member.is_some() {
+        return members(status);
+    }
+
     let processes = processes(status);
     let mut found = [
         members(status),

@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, Followed, Member};
+use coffer_model::descriptor::{Descriptor, Followed};
 use coffer_model::encoding::encode;
 use coffer_model::id::{ClusterId, MemberId, NodeId};
 use coffer_model::signing::{Domain, PublicKey, Signer};
@@ -183,8 +183,8 @@ pub struct Asking<'a> {
     pub key: PublicKey,
     /// The join token; none: it asks for no place, and waits for an administrator to give it one.
     pub token: Option<&'a JoinToken>,
-    /// The members as far as they are known here. Those of the first descriptor may be gone.
-    pub members: &'a [Member],
+    /// The addresses of the members as far as they are known here. Those of the first descriptor may be gone.
+    pub members: Vec<String>,
 }
 
 struct Round<'a> {
@@ -252,21 +252,32 @@ impl Round<'_> {
         Err(Status::aborted("this server is not in the descriptor yet"))
     }
 
-    /// Tells the authority and the administrators that this storage node waits.
+    /// Tells the authority and the administrators that this server waits.
     async fn announce(&self) {
-        let Newcomer::Node { id, zone, address, .. } = &self.asking.newcomer else { return };
-        let node = self.description.0.get_or_init(|| pb::WaitingNode {
-            id: id.as_bytes().to_vec().into(),
+        let describe = |id: &[u8], address: &str, zone: &str| pb::WaitingNode {
+            id: id.to_vec().into(),
             key: self.asking.key.as_bytes().to_vec().into(),
-            address: address.clone(),
-            zone: zone.clone(),
-        });
-        let request = pb::AnnounceRequest { node: Some(node.clone()) };
+            address: address.to_owned(),
+            zone: zone.to_owned(),
+        };
+        let request = match &self.asking.newcomer {
+            Newcomer::Node { id, zone, address, .. } => {
+                let node =
+                    self.description.0.get_or_init(|| describe(id.as_bytes(), address, zone));
+                pb::AnnounceRequest { node: Some(node.clone()), member: None }
+            }
+            // A member that is to replace an address runs at that address.
+            Newcomer::Member { id, replaces } if replaces.contains(':') => {
+                let member = describe(&u128::from(id.as_u64()).to_le_bytes(), replaces, "");
+                pb::AnnounceRequest { node: None, member: Some(member) }
+            }
+            Newcomer::Member { .. } => return,
+        };
         let announced = self
             .ask(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
         // Members of an earlier release do not know the call.
         if let Err(status) = announced.await {
-            tracing::debug!(%status, "the members do not list this node as waiting");
+            tracing::debug!(%status, "the members do not list this server as waiting");
         }
     }
 
@@ -323,7 +334,7 @@ impl Round<'_> {
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
         let mut last = Status::unavailable("the cluster has no members");
-        let known = self.asking.members.iter().map(|member| &member.address);
+        let known = self.asking.members.iter();
         let followed = self.followed.descriptor.members.iter().map(|member| &member.address);
         let others = followed.filter(|address| known.clone().all(|known| known != *address));
         for address in known.clone().chain(others) {

@@ -2,6 +2,8 @@
 //! that is the client's. Context and identifiers must be the client's, see
 //! `docs/formats/keys-and-sealing.md`.
 
+mod backup;
+
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -17,6 +19,8 @@ use opaque_ke::{
 };
 use rand_v8::rngs::OsRng;
 use zeroize::Zeroizing;
+
+pub use self::backup::{BackupSecret, Purpose};
 
 /// OPAQUE's context string.
 const CONTEXT: &[u8] = b"coffer/v1/login";

@@ -11,6 +11,7 @@ pub mod apply;
 pub mod command;
 pub mod layout;
 pub mod query;
+pub mod recovery;
 pub mod retention;
 pub mod state;
 pub mod tables;

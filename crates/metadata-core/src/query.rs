@@ -58,7 +58,9 @@ pub use listing::{LISTED_ROWS_MAX, list};
 pub use past::{Holding, history_since, holdings, list_at, revision_at, walk_at};
 pub use path::{FoundPath, path, vaults_below};
 pub use people::{Registrant, groups_without_admin, registrants};
-pub use placement::{feed, feed_position, files_of, layouts, proofs, releasable, rows_of};
+pub use placement::{
+    feed, feed_position, feed_rows, files_of, layouts, proofs, releasable, rows_of,
+};
 pub use policy::{Policy, deleted_inodes, nearly_full_homes, next_purge, policy, purgeable, quota};
 pub use retention::{HistorySize, history_size, retention_ops};
 pub(crate) use trash::last_name;
@@ -727,7 +729,11 @@ pub fn logged(tables: &impl Tables, size: u64) -> Result<Option<Logged>, TableEr
 /// The size and root of the log.
 pub fn log_head(tables: &impl Tables) -> Result<LogHead, TableError> {
     let frontier = frontier(tables)?;
-    Ok(LogHead::new(frontier.size(), frontier.root()))
+    Ok(LogHead {
+        timeline: crate::recovery::timeline(tables)?,
+        size: frontier.size(),
+        root: frontier.root(),
+    })
 }
 
 /// The root of the log.

@@ -403,6 +403,8 @@ pub mod meta {
     pub const TAKEN_OVER: &[u8] = b"taken_over";
     /// The revision from which on any moment can be read; absent until all of that is taken over.
     pub const HISTORY_SINCE: &[u8] = b"history_since";
+    /// The latest recovery; absent if there was none.
+    pub const RECOVERY: &[u8] = b"recovery";
 }
 
 /// inode ‖ home.

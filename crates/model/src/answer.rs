@@ -17,7 +17,7 @@ pub const ANSWER_FORMAT: u32 = 1;
 /// A state of the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct LogHead {
-    /// Reserved for recoveries; always 0.
+    /// The number of the latest recovery descriptor; 0 if there is none.
     pub timeline: u64,
     /// The number of entries, which is the revision.
     pub size: u64,
@@ -31,9 +31,9 @@ impl LogHead {
         Self { timeline: 0, size, root }
     }
 
-    /// Whether `proof` shows that this log begins with the entries of `earlier`.
+    /// Whether `proof` shows that this log begins with the entries of `earlier`, which may be of an earlier timeline.
     pub fn extends(&self, earlier: &Self, proof: &[TreeHash]) -> bool {
-        self.timeline == earlier.timeline
+        self.timeline >= earlier.timeline
             && verify_consistency(earlier.size, self.size, &earlier.root, &self.root, proof).is_ok()
     }
 }

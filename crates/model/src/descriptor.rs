@@ -10,6 +10,7 @@ use crate::encoding::{Malformed, decode, encode};
 use crate::hash::Hash;
 use crate::id::{ClusterId, MemberId, NodeId};
 use crate::layout::{Layout, LayoutError};
+use crate::recovery::Recovery;
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 
 /// A metadata member.
@@ -87,7 +88,7 @@ pub struct Descriptor {
     pub number: u64,
     /// The hash of the one before; none for the first.
     pub former: Option<Hash>,
-    /// A random value that makes the first descriptor, and so the cluster id, unique.
+    /// A random value that makes the first descriptor, and so the cluster id, unique. Only a [`Recovery`] changes it.
     pub nonce: [u8; 16],
     /// The certificate authority of the processes, DER.
     pub authority: Vec<u8>,
@@ -443,12 +444,19 @@ pub struct Followed {
     pub descriptor: Descriptor,
     /// Lost storage nodes and those in their places, in order.
     replaced: Vec<(NodeId, NodeId)>,
+    /// The recoveries on the way, each with its timeline, oldest first.
+    pub recoveries: Vec<(u64, Recovery)>,
 }
 
 impl Followed {
     /// Begins with a descriptor; layouts in which a node was replaced before it are not accepted.
     pub const fn new(descriptor: Descriptor) -> Self {
-        Self { descriptor, replaced: Vec::new() }
+        Self { descriptor, replaced: Vec::new(), recoveries: Vec::new() }
+    }
+
+    /// The number of the latest recovery descriptor; 0 if there is none.
+    pub fn timeline(&self) -> u64 {
+        self.recoveries.last().map_or(0, |(timeline, _)| *timeline)
     }
 
     /// Goes on to the descriptors that follow, each checked by the one before it; those behind already are
@@ -478,6 +486,8 @@ impl Followed {
         if let Link::Replacement(Replaced::Node { lost, new }) = link {
             self.replaced.push((lost, new));
         }
+        self.recoveries
+            .extend(Recovery::between(&self.descriptor, &next).map(|it| (next.number, it)));
         self.descriptor = next;
         Ok(())
     }

@@ -56,6 +56,8 @@ pub enum Domain {
     Answer,
     /// A member's signature on a checkpoint. The signed bytes are the text of a signed note.
     Checkpoint,
+    /// A member's permission for a backup process to read and restore chunks.
+    BackupGrant,
 }
 
 impl Domain {
@@ -83,6 +85,7 @@ impl Domain {
             Self::AlertRequest => "coffer/v1/sign/alert-request",
             Self::Answer => "coffer/v1/sign/answer",
             Self::Checkpoint => "coffer/",
+            Self::BackupGrant => "coffer/v1/sign/backup-grant",
         }
     }
 }

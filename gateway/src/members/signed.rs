@@ -42,7 +42,7 @@ impl Members {
         let reply = match member.filter(|_| method == Method::Check) {
             Some(only) => {
                 let connections = self.connections();
-                let connection = connections.iter().find(|connection| connection.id == only);
+                let connection = connections.iter().find(|connection| connection.id == Some(only));
                 let reply = match connection {
                     Some(connection) => contained(call(connection.channel.clone())).await.ok(),
                     None => None,

@@ -11,6 +11,7 @@ use coffer_model::descriptor::{Descriptor, DescriptorError, Member, SignedDescri
 use coffer_model::encoding::{Malformed, decode};
 use coffer_model::id::{ClusterId, MemberId, NodeId};
 use coffer_model::layout::{Layout, LayoutError};
+use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
@@ -134,10 +135,20 @@ impl Records {
 }
 
 impl Records {
+    /// Whether the group has once had a single member: at its creation, or at a recovery.
+    pub(crate) fn was_alone(&self) -> bool {
+        self.first.members.len() == 1 || Recovery::between(&self.first, &self.descriptor).is_some()
+    }
+
     /// Checks that the latest descriptor known without the log names this process.
     pub(crate) fn check_named(&self, identity: &ProcessIdentity) -> Result<(), GroupError> {
         named(&self.descriptor, identity).map(|_| ())
     }
+}
+
+/// The cluster of a member's configuration, and the latest descriptor that its files lead to.
+pub fn known_descriptor(config: &Config) -> Result<(ClusterId, Descriptor), GroupError> {
+    Records::read(config).map(|records| (records.cluster, records.descriptor))
 }
 
 fn named(descriptor: &Descriptor, identity: &ProcessIdentity) -> Result<MemberId, GroupError> {

@@ -1,4 +1,4 @@
-//! The storage nodes that wait to be added. The leader keeps them in memory, and they announce themselves again every few
+//! The servers that wait to be added. The leader keeps them in memory, and they announce themselves again every few
 //! seconds. An entry is only the word of a process with a certificate.
 
 use std::collections::BTreeMap;
@@ -6,8 +6,11 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::Descriptor;
-use coffer_model::id::NodeId;
+use coffer_model::id::{MemberId, NodeId};
 use coffer_proto::{internal, v1 as pb};
+use coffer_service::tls::process_id::ProcessId;
+
+use crate::cluster::group::{STORAGE_ROLE, member_of_process};
 
 /// Three times the longest pause between two announcements.
 const LISTED_FOR: Duration = Duration::from_secs(45);
@@ -15,18 +18,72 @@ const LISTED_FOR: Duration = Duration::from_secs(45);
 const LISTED_MAX: usize = 128;
 
 #[derive(Debug, Default)]
-pub(crate) struct Waiting(Mutex<BTreeMap<NodeId, (pb::WaitingNode, Instant)>>);
+pub(crate) struct Waiting {
+    nodes: List,
+    members: List,
+}
+
+#[derive(Debug, Default)]
+struct List(Mutex<BTreeMap<NodeId, (pb::WaitingNode, Instant)>>);
+
+/// A valid announcement.
+pub(crate) struct Announced {
+    id: NodeId,
+    server: pb::WaitingNode,
+    is_member: bool,
+}
+
+impl Announced {
+    pub(crate) fn of(request: &internal::AnnounceRequest) -> Option<Self> {
+        let (id, mut server) = checked(request.node.as_ref().or(request.member.as_ref())?)?;
+        let is_member = request.node.is_none();
+        if is_member {
+            server.id = MemberId::of_volume(id.as_bytes()).to_string();
+        }
+        Some(Self { id, server, is_member })
+    }
+
+    /// Whether it describes the holder of this certificate.
+    pub(crate) fn is_of(&self, peer: &ProcessId) -> bool {
+        if self.is_member {
+            member_of_process(peer) == Some(MemberId::of_volume(self.id.as_bytes()))
+        } else {
+            (peer.role(), peer.id()) == (STORAGE_ROLE, self.id.as_bytes())
+        }
+    }
+}
+
+impl Waiting {
+    /// Returns false if the list is full.
+    pub(crate) fn note(
+        &self,
+        Announced { id, server, is_member }: Announced,
+        now: Instant,
+    ) -> bool {
+        if is_member { &self.members } else { &self.nodes }.note(id, server, now)
+    }
+
+    /// The storage nodes that the descriptor does not name.
+    pub(crate) fn nodes(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
+        self.nodes.list(|id| descriptor.node_key(id).is_none(), now)
+    }
+
+    /// The same for members.
+    pub(crate) fn members(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
+        self.members
+            .list(|id| descriptor.member_key(MemberId::of_volume(id.as_bytes())).is_none(), now)
+    }
+}
 
 /// The node as the status shows it; none if a field is invalid.
-pub(crate) fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
+fn checked(node: &internal::WaitingNode) -> Option<(NodeId, pb::WaitingNode)> {
     let ((id, key), address, zone) =
         (coffer_join::identify(node)?, node.address.clone(), node.zone.clone());
     Some((id, pb::WaitingNode { id: id.to_string(), public_key: key.to_string(), address, zone }))
 }
 
-impl Waiting {
-    /// Returns false if the list is full.
-    pub(crate) fn note(&self, id: NodeId, node: pb::WaitingNode, now: Instant) -> bool {
+impl List {
+    fn note(&self, id: NodeId, node: pb::WaitingNode, now: Instant) -> bool {
         let mut nodes = self.current(now);
         let has_room = nodes.len() < LISTED_MAX || nodes.contains_key(&id);
         if has_room {
@@ -35,10 +92,9 @@ impl Waiting {
         has_room
     }
 
-    /// Those that the descriptor does not name.
-    pub(crate) fn list(&self, descriptor: &Descriptor, now: Instant) -> Vec<pb::WaitingNode> {
+    fn list(&self, is_waiting: impl Fn(NodeId) -> bool, now: Instant) -> Vec<pb::WaitingNode> {
         let mut nodes = self.current(now);
-        nodes.retain(|id, _| descriptor.node_key(*id).is_none());
+        nodes.retain(|id, _| is_waiting(*id));
         nodes.values().map(|(node, _)| node.clone()).collect()
     }
 
@@ -62,7 +118,7 @@ mod tests {
 
     #[test]
     fn the_list_is_bounded_and_forgets_silent_nodes() {
-        let (waiting, start) = (Waiting::default(), Instant::now());
+        let (waiting, start) = (List::default(), Instant::now());
         let note = |number: usize, at| {
             let id = NodeId::from_bytes((number as u128).to_le_bytes());
             waiting.note(id, pb::WaitingNode::default(), at)

@@ -14,6 +14,7 @@ use coffer_service::tls::identity::IdentityError;
 use coffer_service::tls::process_id::ProcessId;
 
 use crate::cluster::group::GroupError;
+use crate::recovery::restore::RestoreError;
 use crate::storage::store::StoreError;
 
 /// Why a member did not start, or ended.
@@ -28,6 +29,9 @@ pub enum MemberError {
     /// The store cannot be used, or failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// A restored volume cannot be used.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
     /// The secrets for login cannot be used.
     #[error(transparent)]
     Setup(#[from] SetupError),
@@ -88,9 +92,7 @@ pub enum MemberError {
     #[error(transparent)]
     Watch(#[from] WatchError),
     /// An administrator has taken this member out of the cluster.
-    #[error(
-        "member {member} was removed from the cluster; its volume holds no data that the cluster needs"
-    )]
+    #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
     Dismissed {
         /// This member.
         member: MemberId,

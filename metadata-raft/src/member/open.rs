@@ -69,8 +69,7 @@ impl Opened {
         let latest = latest_descriptor(&*store).map_err(unread)?;
         let version = query::core_version(&*store).map_err(unread)?;
         let is_upgraded = (1..CORE_VERSION_SIGNED).contains(&version);
-        let integrity =
-            Arc::new(Integrity::open(&config.data_dir, records.first.members.len() == 1));
+        let integrity = Arc::new(Integrity::open(&config.data_dir, records.was_alone()));
         let group = Group::new(records, latest, identity)?;
         let log = LogStore::new(Arc::clone(&store))?;
         // Only now: a volume that is bound has a store, or has lost it.

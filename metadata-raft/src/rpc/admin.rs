@@ -15,6 +15,7 @@ use coffer_model::log::SystemOp;
 use coffer_model::name::{NameError, UserName};
 use coffer_model::object::Custody;
 use coffer_model::order::{Decision, Order};
+use coffer_model::recovery::{RETENTION_SUSPENDED_MS, Recovery};
 use coffer_model::session::PROOF_HEADER;
 use coffer_model::signing::{Domain, PublicKey, Signature};
 use coffer_model::users::UserQuery;
@@ -85,6 +86,10 @@ impl AdminService for Admin {
                 return Ok(Checked::InForce);
             }
             next.verify_next(&cluster, &former).map_err(|error| refused(&error))?;
+            if Recovery::between(&former, &wanted).is_some() {
+                let text = "this cluster is running; only a restored member accepts a recovery";
+                return Err(status(Code::FailedPrecondition, "NOT_RESTORED", text, &[]));
+            }
             keeps_holders(view, &former, &wanted)?;
             keeps_layouts(view, &cluster, &wanted)?;
             if wanted.open_registration && !former.open_registration {
@@ -196,7 +201,9 @@ impl AdminService for Admin {
                 return Err(status(Code::FailedPrecondition, "CORE_VERSION", text, &[]));
             }
             let keeps_less = match &what {
-                Decision::Retention { ms } => *ms < policy.retention_ms,
+                Decision::Retention { ms } => {
+                    *ms < policy.retention_ms && policy.retention_ms != RETENTION_SUSPENDED_MS
+                }
                 Decision::PurgeHold { ms } => *ms < policy.hold_ms,
                 // Without a rule, versions are kept indefinitely; with one, deleted items may be kept longer.
                 Decision::DefaultRule { .. } => true,

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use coffer_metadata_core::query;
 use coffer_metadata_core::state::{CORE_VERSION_RETENTION, CORE_VERSION_SIGNED};
+use coffer_metadata_core::{TableError, query, recovery};
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::MemberId;
 use coffer_model::log::NodeReport;
@@ -19,13 +19,14 @@ use coffer_service::grpc::status::status;
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::clock::unix_ms;
-use crate::cluster::group::{GATEWAY_ROLE, latest_descriptor};
+use crate::cluster::group::{GATEWAY_ROLE, Records, latest_descriptor};
 use crate::cluster::liveness::{Seat, process_status};
 use crate::cluster::nodes::Nodes;
 use crate::cluster::waiting::Waiting;
 use crate::context::status::store_failed;
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::read_index::Reads;
+use crate::storage::store::View;
 use crate::tasks::probe::Greeter;
 
 /// The cluster service of one member.
@@ -65,25 +66,10 @@ impl ClusterService for Cluster {
             Ok(confirmed) => confirmed.into_view().0,
             Err(_) => self.reads.local(),
         };
-        let known = request.get_ref().known_number;
-        let records = reading(move || {
-            let descriptor = query::genesis(&view).map_err(store_failed)?.map(|(first, _)| first);
-            let layouts = query::layouts(&view).map_err(store_failed)?;
-            let successors = query::successors(&view, known).map_err(store_failed)?;
-            Ok((descriptor, layouts.map(|layouts| layouts.signed), successors))
-        });
-        let (descriptor, layouts, successors) = records.await?;
-        let own = &self.context.group.records;
-        let descriptor = descriptor.unwrap_or_else(|| own.signed_descriptor.clone());
-        let layouts = layouts.unwrap_or_else(|| vec![own.signed_layout.clone()]);
-        let mut layouts = layouts.into_iter().map(Into::into);
-        Ok(Response::new(pb::GetDescriptorResponse {
-            descriptor: descriptor.into(),
-            layout: layouts.next().unwrap_or_default(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            successors: successors.into_iter().map(Into::into).collect(),
-            former_layouts: layouts.collect(),
-        }))
+        let (known, group) = (request.get_ref().known_number, Arc::clone(&self.context.group));
+        reading(move || descriptors(&view, &group.records, known).map_err(store_failed))
+            .await
+            .map(Response::new)
     }
 
     async fn get_status(
@@ -145,7 +131,10 @@ impl ClusterService for Cluster {
                 log_time_ms: query::log_time(view).map_err(store_failed)?.unix_ms(),
                 members,
                 nodes: descriptor.nodes.iter().map(node_status).collect(),
-                waiting_nodes: cluster.waiting.list(&descriptor, now),
+                waiting_nodes: cluster.waiting.nodes(&descriptor, now),
+                waiting_members: cluster.waiting.members(&descriptor, now),
+                recovery: recovery_status(view).map_err(store_failed)?,
+                restored_member: None,
                 inodes: totals.inodes,
                 charged_bytes: totals.bytes,
                 log_root: query::log_root(view).map_err(store_failed)?.to_vec().into(),
@@ -207,6 +196,36 @@ impl Cluster {
         };
         descriptor.members.iter().map(status).collect()
     }
+}
+
+/// The answer to `GetDescriptor`. Until the log has its first entry, the configured records stand in.
+pub(crate) fn descriptors(
+    view: &View,
+    own: &Records,
+    known: u64,
+) -> Result<pb::GetDescriptorResponse, TableError> {
+    let descriptor =
+        query::genesis(view)?.map_or_else(|| own.signed_descriptor.clone(), |(first, _)| first);
+    let layouts = query::layouts(view)?
+        .map_or_else(|| vec![own.signed_layout.clone()], |layouts| layouts.signed);
+    let mut layouts = layouts.into_iter().map(Into::into);
+    Ok(pb::GetDescriptorResponse {
+        descriptor: descriptor.into(),
+        layout: layouts.next().unwrap_or_default(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        successors: query::successors(view, known)?.into_iter().map(Into::into).collect(),
+        former_layouts: layouts.collect(),
+    })
+}
+
+fn recovery_status(view: &View) -> Result<Option<pb::RecoveryStatus>, TableError> {
+    let Some(recovered) = recovery::recovered(view)? else { return Ok(None) };
+    Ok(Some(pb::RecoveryStatus {
+        timeline: recovered.timeline,
+        revision: recovered.recovery.common,
+        time_ms: recovered.recovery.time_ms(),
+        purging_suspended: recovery::is_purging_suspended(view)?,
+    }))
 }
 
 fn number(count: usize) -> u32 {

@@ -33,7 +33,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::group::{Process, STORAGE_ROLE, latest_descriptor, member_of_process};
 use crate::cluster::liveness::Seat;
-use crate::cluster::waiting::{self, Waiting};
+use crate::cluster::waiting::{Announced, Waiting};
 use crate::context::status::{busy, invalid, store_failed};
 use crate::context::{MemberContext, Route, reading};
 use crate::raft::proposer::Proposer;
@@ -194,10 +194,10 @@ impl JoinService for Join {
         request: Request<pb::AnnounceRequest>,
     ) -> Result<Response<pb::AnnounceResponse>, Status> {
         let asker = self.asker(&request, Call::Announce)?;
-        let node = request.get_ref().node.as_ref().and_then(waiting::checked);
-        let (id, node) = node.ok_or_else(|| invalid("MALFORMED", "invalid node description"))?;
+        let announced = Announced::of(request.get_ref())
+            .ok_or_else(|| invalid("MALFORMED", "invalid server description"))?;
         if let Asker::Newcomer(peer) = &asker
-            && (peer.role(), peer.id()) != (STORAGE_ROLE, id.as_bytes())
+            && !announced.is_of(peer)
         {
             return Err(not_yours());
         }
@@ -205,7 +205,7 @@ impl JoinService for Join {
             let call = |to, request| async move { client(to).announce(request).await };
             return self.vouching.context.forward(leader, request, call).await;
         }
-        let is_listed = self.waiting.note(id, node, Instant::now());
+        let is_listed = self.waiting.note(announced, Instant::now());
         is_listed.then(|| Response::new(pb::AnnounceResponse {})).ok_or_else(busy)
     }
 

@@ -2,6 +2,7 @@
 //! they say: that they hold their share.
 
 use coffer_metadata_core::query;
+use coffer_metadata_core::recovery::is_purging_suspended;
 use coffer_metadata_core::state::Layouts;
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
@@ -120,6 +121,7 @@ pub(crate) fn release(
     }
     // What another log has named is not for this one to release, nor for a member that is behind.
     let chunks = match &message.mark {
+        _ if is_purging_suspended(view).map_err(store_failed)? => Vec::new(),
         Some(mark) if compare(view, mark).map_err(tree_failed)? != Comparison::Same => Vec::new(),
         _ => query::releasable(view, &layouts(view)?, node, &asked).map_err(store_failed)?,
     };

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
-use coffer_metadata_core::{Command, TableError, query};
+use coffer_metadata_core::{Command, TableError, query, recovery};
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::{ChunkId, InodeId, MemberId, NodeId};
 use coffer_model::log::{NodeReport, SystemOp};
@@ -243,11 +243,13 @@ impl MemberService for Internal {
         let message = request.into_inner();
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
-        let mark = message.mark.clone();
+        let (mark, known) = (message.mark.clone(), message.descriptor_number);
         // Only a confirmed view can say that an entry is not there.
         let (logged, other_log) = reading(move || {
             let view = &confirmed.view;
-            let other_log = match &mark {
+            // A node drops its mark when it learns of a recovery.
+            let is_of_timeline = known >= recovery::timeline(view).map_err(store_failed)?;
+            let other_log = match &mark.filter(|_| is_of_timeline) {
                 Some(mark) => compare(view, mark).map_err(tree_failed)? != Comparison::Same,
                 None => false,
             };
@@ -301,7 +303,7 @@ impl MemberService for Internal {
             reply.map_err(|error| self.context.propose_refused(error))?;
         }
         let (view, nodes) = (self.reads.local(), Arc::clone(&self.nodes));
-        let known = message.descriptor_number;
+
         let answer = reading(move || whereabouts(&view, &nodes, known)).await?;
         Ok(Response::new(pb::ReportNodeResponse { other_log, ..answer }))
     }
@@ -581,5 +583,6 @@ fn whereabouts(
         descriptors: descriptors.into_iter().map(Into::into).collect(),
         mark: newest(view).map_err(store_failed)?,
         other_log: false,
+        timeline: recovery::timeline(view).map_err(store_failed)?,
     })
 }

@@ -42,7 +42,7 @@ fn remove_mark(data_dir: &Path) -> io::Result<bool> {
 #[derive(Debug)]
 pub(crate) struct Integrity {
     dir: PathBuf,
-    /// Whether the cluster was created with one member, whose first snapshots nobody else can vouch for.
+    /// Whether the cluster was created or recovered with one member, whose first snapshots nobody else can vouch for.
     began_alone: bool,
     /// The number of snapshots installed. Held while the state and its mark change.
     installs: Mutex<u64>,

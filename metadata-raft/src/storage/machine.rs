@@ -161,6 +161,20 @@ fn keep_view(store: &Arc<Store>, recent: &Recent) -> Result<(), StorageError> {
     recent.keep(store).map_err(unread)
 }
 
+/// Applies entries without Raft, for a restore.
+pub(crate) fn replay(
+    store: &Arc<Store>,
+    cluster: &ClusterId,
+    entries: Vec<Entry>,
+) -> Result<(), StoreError> {
+    let applied =
+        apply_entries(store, cluster, &PreparedCache::default(), &Recent::default(), entries);
+    applied.map(drop).map_err(|error| {
+        let reason = store.outdated.get().cloned().unwrap_or_else(|| error.to_string());
+        store.poison().error().unwrap_or(StoreError::Read { what: "an entry", reason })
+    })
+}
+
 /// Applies entries to the store. One entry may hold many commands. Each is a write of its own, so that all members have a view
 /// of the same revisions.
 fn apply_entries(

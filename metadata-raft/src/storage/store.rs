@@ -22,6 +22,7 @@ mod failure;
 mod first_keys;
 mod mark;
 mod options;
+mod restart;
 mod tree;
 
 use std::collections::BTreeSet;
@@ -95,6 +96,7 @@ mod key {
     pub(super) const MEMBERSHIP: &[u8] = b"membership";
     pub(super) const GENERATION: &[u8] = b"generation";
     pub(super) const CATCHING_UP: &[u8] = b"catching_up";
+    pub(super) const RESTORED: &[u8] = b"restored";
 }
 
 /// A value of Raft's own.
@@ -106,6 +108,8 @@ pub(crate) enum Meta {
     Applied,
     Membership,
     Generation,
+    /// Present while a restored member waits to be accepted.
+    Restored,
 }
 
 impl Meta {
@@ -117,6 +121,7 @@ impl Meta {
             Self::Applied => key::APPLIED,
             Self::Membership => key::MEMBERSHIP,
             Self::Generation => key::GENERATION,
+            Self::Restored => key::RESTORED,
         }
     }
 }

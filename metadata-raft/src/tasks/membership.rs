@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::MemberId;
+use coffer_model::recovery::Recovery;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_service::grpc::call::contained;
@@ -51,6 +52,7 @@ impl Following {
         let mut look = tokio::time::interval(LOOK_EVERY);
         look.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut looked_at, mut unnamed_since, mut alone_since) = (None, None, None);
+        let at_start = self.context.group.descriptor();
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -85,6 +87,12 @@ impl Following {
                 tracing::info!(number = descriptor.number, "descriptor updated");
             }
             let descriptor = group.descriptor();
+            if Recovery::between(&at_start, &descriptor).is_some() {
+                tracing::error!(
+                    "administrators have recovered the cluster without this volume, which may hold changes that they lack"
+                );
+                return self.dismissed.cancel();
+            }
             if descriptor.member_key(group.me).is_none() {
                 let since = *unnamed_since.get_or_insert_with(Instant::now);
                 if !in_raft.contains(&group.me.as_u64()) || since.elapsed() > FAREWELL {

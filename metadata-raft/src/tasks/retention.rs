@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use coffer_metadata_core::recovery::is_purging_suspended;
 use coffer_metadata_core::retention::{Scan, has_any_rule, pending_requests, unfinished};
 use coffer_metadata_core::{Command, TableError, query};
 use coffer_model::log::SystemOp;
@@ -63,6 +64,10 @@ impl Retention {
 
     /// Gives each kind of work one turn. A scan whose proposal fails starts again.
     pub(super) async fn work(&mut self) {
+        if self.read(is_purging_suspended).await != Some(false) {
+            return;
+        }
+
         self.start_scans().await;
         self.continue_removals().await;
         if let Some(progress) = self.request.take() {

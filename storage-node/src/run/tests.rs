@@ -7,6 +7,7 @@ use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use coffer_join::volume::init_node;
+use coffer_model::backup::BackupGrant;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::descriptor::Descriptor;
 use coffer_model::encoding::encode;
@@ -206,6 +207,7 @@ impl MemberService for MemberServer {
         let mut layouts =
             world.layouts.iter().map(|it| Bytes::from(it.sign(&self.0.cluster, &administrator())));
         Ok(Response::new(wire::ReportNodeResponse {
+            timeline: 0,
             log_time_ms: world.time.unix_ms(),
             layout: layouts.next().unwrap(),
             former_layouts: layouts.collect(),
@@ -405,6 +407,13 @@ struct Liar(Arc<Mutex<BTreeSet<ChunkId>>>);
 
 #[tonic::async_trait]
 impl SiblingService for Liar {
+    async fn restore_chunks(
+        &self,
+        _: Request<wire::RestoreChunksRequest>,
+    ) -> Result<Response<wire::RestoreChunksResponse>, Status> {
+        Err(Status::unimplemented(""))
+    }
+
     async fn pull_chunks(
         &self,
         request: Request<wire::PullChunksRequest>,
@@ -542,6 +551,8 @@ impl Cluster {
             join_token_file: None,
             replaces: None,
             moved: Moved::default(),
+            restored_member: None,
+            keep_purged: Duration::ZERO,
             wait_until_named: false,
             zone: String::new(),
         }
@@ -919,7 +930,7 @@ async fn copies_are_for_the_holders_of_a_chunk_only() {
     let pull = async |peer: &ProcessId| {
         let chunk_ids = vec![Bytes::copy_from_slice(chunk.id().as_bytes())];
         let mut client = SiblingServiceClient::new(cluster.channel(&node.address, peer));
-        client.pull_chunks(wire::PullChunksRequest { chunk_ids }).await
+        client.pull_chunks(wire::PullChunksRequest { grant: Bytes::new(), chunk_ids }).await
     };
     for stranger in [
         ProcessId::new("gateway", [9; 16]).unwrap(),
@@ -1021,7 +1032,9 @@ async fn descriptors_are_followed_and_known_after_a_restart() {
     let pull = async |node: &Running| {
         let mut client =
             SiblingServiceClient::new(cluster.channel(&node.address, &cluster.peer(SPARE)));
-        client.pull_chunks(wire::PullChunksRequest { chunk_ids: Vec::new() }).await
+        client
+            .pull_chunks(wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: Vec::new() })
+            .await
     };
     let node = cluster.start(0).await;
     pull(&node).await.unwrap();
@@ -1051,6 +1064,44 @@ async fn a_node_that_is_taken_out_stops_and_says_why_and_does_not_start_again() 
     assert!(matches!(refused, Error::NotNamed(of) if of == id), "{refused}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_reads_and_restores_chunks_only_with_its_own_current_grant_from_a_member() {
+    let cluster = Cluster::new().await;
+    let (node, chunk) = (cluster.start(0).await, chunks(0..1).remove(0));
+    // The node stores nothing before it knows log time.
+    cluster.put(&node, 0, &chunks(1..2)).await;
+    let [own, other] = [1, 2].map(|id| ProcessId::new("gateway", [id; 16]).unwrap());
+    let client = SiblingServiceClient::new(cluster.channel(&node.address, &own));
+    let later = crate::clock::now_unix_ms() + 600_000;
+    for (signer, to, expires_ms, is_valid) in [
+        (member(), &other, later, false),
+        (member(), &own, 1, false),
+        (administrator(), &own, later, false),
+        (member(), &own, later, true),
+    ] {
+        let grant = Bytes::from(encode(&BackupGrant::sign(
+            &cluster.id,
+            MEMBER,
+            &signer,
+            &to.to_string(),
+            expires_ms,
+        )));
+        let restore = wire::RestoreChunksRequest {
+            chunks: vec![chunk.bytes().clone()],
+            grant: grant.clone(),
+        };
+        assert_eq!(client.clone().restore_chunks(restore).await.is_ok(), is_valid);
+        let pull = wire::PullChunksRequest {
+            chunk_ids: vec![chunk.id().as_bytes().to_vec().into()],
+            grant,
+        };
+        let pulled =
+            client.clone().pull_chunks(pull).await.map(|answer| answer.into_inner().chunks);
+        assert_eq!(pulled.ok(), is_valid.then(|| vec![chunk.bytes().clone()]));
+    }
+    node.stop().await;
+}
+
 /// Goal: one that was taken out while it was away, whom no member gives a descriptor any more, serves
 /// nobody; and no longer than that is so.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -1062,7 +1113,9 @@ async fn a_node_that_no_member_knows_serves_nobody_until_one_does() {
     let pull = async || {
         let mut client =
             SiblingServiceClient::new(cluster.channel(&node.address, &cluster.peer(1)));
-        let answer = client.pull_chunks(wire::PullChunksRequest { chunk_ids: Vec::new() }).await;
+        let answer = client
+            .pull_chunks(wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: Vec::new() })
+            .await;
         answer.err().and_then(|refused| reason_of(&refused)).map(|reason| reason.code)
     };
     assert_eq!(pull().await, None);
@@ -1354,7 +1407,7 @@ async fn clients_have_a_door_of_their_own_and_nothing_but_chunk_calls_behind_it(
     // What siblings and tools ask is not there, with or without a certificate.
     let sibling = cluster.channel(&node.client_address, &cluster.peer(1));
     for channel in [channel, sibling] {
-        let pull = wire::PullChunksRequest { chunk_ids: as_bytes.clone() };
+        let pull = wire::PullChunksRequest { grant: Bytes::new(), chunk_ids: as_bytes.clone() };
         let refused = SiblingServiceClient::new(channel.clone()).pull_chunks(pull).await;
         assert_eq!(refused.unwrap_err().code(), Code::Unimplemented);
         assert!(is_ready(channel).await.is_err());

@@ -454,7 +454,10 @@ async fn bytes_that_cannot_be_read_are_answered_as_not_here() {
 #[tokio::test]
 async fn copies_are_for_storage_nodes_with_a_certificate() {
     let bench = Bench::new();
-    let request = Request::new(PullChunksRequest { chunk_ids: as_bytes(&[chunk(1, 10).id()]) });
+    let request = Request::new(PullChunksRequest {
+        grant: Bytes::new(),
+        chunk_ids: as_bytes(&[chunk(1, 10).id()]),
+    });
     let answer = bench.service.pull_chunks(request).await;
     assert_refused(answer, Code::PermissionDenied, "NOT_A_SIBLING");
 }
@@ -516,7 +519,8 @@ async fn a_node_that_was_taken_out_serves_nobody() {
     assert_refused(bench.get(read(&ids), &ids).await, denied, "NOT_IN_DESCRIPTOR");
     assert_refused(bench.put(write(), Vec::new()).await, denied, "NOT_IN_DESCRIPTOR");
     assert_refused(bench.renew(write(), &ids).await, denied, "NOT_IN_DESCRIPTOR");
-    let request = Request::new(PullChunksRequest { chunk_ids: as_bytes(&ids) });
+    let request =
+        Request::new(PullChunksRequest { grant: Bytes::new(), chunk_ids: as_bytes(&ids) });
     assert_refused(bench.service.pull_chunks(request).await, denied, "NOT_IN_DESCRIPTOR");
     bench.service.0.cluster.set_unknown(false);
     bench.get(read(&ids), &ids).await.unwrap();

@@ -160,6 +160,8 @@ impl Files {
             join_token_file: None,
             replaces: None,
             moved: Moved::default(),
+            restored_member: None,
+            keep_purged: Duration::ZERO,
             wait_until_named: false,
             zone: String::new(),
         }
@@ -271,8 +273,11 @@ impl Nodes {
         let config = self.files.config(number);
         let caught_up = Arc::new(CaughtUp::default());
         STARTING.set(Some(Origin::new(&self.net, host, alive.clone())));
-        let schedule =
-            Schedule { compare_every: config.compare_every, look_every: config.poll_every };
+        let schedule = Schedule {
+            compare_every: config.compare_every,
+            look_every: config.poll_every,
+            keep_purged: config.keep_purged,
+        };
         let comparer = Comparer::new(
             ComparerParts {
                 cluster: Arc::clone(&cluster),

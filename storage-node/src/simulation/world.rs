@@ -318,6 +318,7 @@ impl MemberService for MemberServer {
         let answer = self.local(|tables, layouts| {
             let mut layouts = layouts.signed.iter().map(|it| Bytes::copy_from_slice(it));
             wire::ReportNodeResponse {
+                timeline: 0,
                 log_time_ms: time_of(tables),
                 layout: layouts.next().unwrap_or_default(),
                 former_layouts: layouts.collect(),

@@ -17,6 +17,7 @@ const ALLOWED: &[(&str, &str)] = &[
     ("crates/replication", "proto service"),
     ("crates/tickets", "proto service"),
     ("crates/authority", "proto service join metadata-core"),
+    ("crates/backup", "proto service crypto login"),
     ("storage-node", "proto service join tickets"),
     ("metadata-raft", "proto service detect join login metadata-core"),
     ("crates/client", "proto service crypto replication"),

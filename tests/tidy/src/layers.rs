@@ -21,7 +21,7 @@ const LAYERS: &[Layered] = &[
     ),
     (
         "metadata-raft/src",
-        "config threads cluster storage raft audit context tasks rpc member lib",
+        "config threads cluster storage raft audit context tasks rpc recovery member lib",
         Some(("MemberContext", "context")),
     ),
     ("crates/service/src", "cache config files tcp tls observe grpc process lib", None),

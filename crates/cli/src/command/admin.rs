@@ -4,6 +4,7 @@
 //! Here is what the commands share: who signs, and how a signed record gets to the cluster. The commands
 //! are in the modules below.
 
+mod accept;
 mod administrators;
 pub(crate) mod cluster;
 pub(crate) mod join;

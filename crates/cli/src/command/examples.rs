@@ -145,6 +145,22 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("cluster auto-replace", &["coffer cluster auto-replace --after 10m --token-out join-token"]),
     ("status", &["coffer status"]),
     ("doctor", &["coffer doctor"]),
+    #[cfg(feature = "server")]
+    (
+        "backup",
+        &[
+            "coffer backup key backup.key",
+            "coffer backup /mnt/backup --to coffer-backup-1-5f0c… --config metadata/config.toml --chunks",
+        ],
+    ),
+    #[cfg(feature = "server")]
+    (
+        "member restore",
+        &[
+            "coffer member restore --config metadata/config.toml --from /mnt/backup --key backup.key",
+            "coffer member restore --config metadata/config.toml",
+        ],
+    ),
 ];
 
 /// Adds the examples to the commands.

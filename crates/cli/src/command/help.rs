@@ -53,7 +53,16 @@ const GROUPS: &[(&str, &[&str])] = &[
     #[cfg(feature = "server")]
     (
         "Servers",
-        &["dev", "gateway", "metadata", "storage", "authority", "cluster-secrets", "bench"],
+        &[
+            "dev",
+            "gateway",
+            "metadata",
+            "storage",
+            "authority",
+            "backup",
+            "cluster-secrets",
+            "bench",
+        ],
     ),
     ("Shell integration", &["completion", "man"]),
 ];

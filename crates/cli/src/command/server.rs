@@ -5,6 +5,8 @@ use clap::Subcommand;
 
 use crate::bench::{self, BenchArgs};
 use crate::command::admin::secrets::{self, ClusterSecretsArgs};
+use crate::command::backup::BackupArgs;
+use crate::context::Console;
 use crate::provision::bootstrap::Role;
 use crate::server::dev::{self, DevArgs};
 use crate::server::roles::{self, AuthorityArgs, RoleArgs};
@@ -12,6 +14,11 @@ use crate::ui::args::Global;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServerCommand {
+    /// Back up a running cluster
+    ///
+    /// Writes the metadata to DEST, encrypted to a key that no server has. Later runs add only what has changed.
+    /// Run it where a metadata member's configuration is. To restore, see `coffer member restore`.
+    Backup(Box<BackupArgs>),
     /// Benchmark a temporary cluster on this machine
     Bench(BenchArgs),
     /// Run a local cluster for development and testing
@@ -33,6 +40,7 @@ pub(crate) enum ServerCommand {
 impl ServerCommand {
     pub(super) async fn run(self, global: Global) -> Result<()> {
         match self {
+            Self::Backup(args) => args.run(&Console { global }).await,
             Self::Bench(args) => bench::run(args, global.path.into(), global.json).await,
             Self::Dev(args) => dev::run(args, &global.session).await,
             Self::ClusterSecrets(args) => secrets::cluster_secrets(&global, args).await,

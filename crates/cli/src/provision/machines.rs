@@ -108,6 +108,9 @@ pub(crate) struct AddMachineArgs {
     /// Also prepare a metadata member, for `coffer member add` or `coffer member replace`
     #[arg(long)]
     member: bool,
+    /// Prepare the machine for a restore, without contacting the cluster; the restored member will have this address
+    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    restored_member: Option<String>,
 }
 
 /// `coffer found`, the previous spelling of the three commands above.
@@ -150,6 +153,8 @@ pub(crate) struct FoundArgs {
     /// With --add: also prepare a metadata member
     #[arg(long, requires = "add")]
     member: bool,
+    #[arg(skip)]
+    restored_member: Option<String>,
 }
 
 impl From<InitArgs> for FoundArgs {
@@ -165,8 +170,10 @@ impl From<RenewArgs> for FoundArgs {
 }
 
 impl From<AddMachineArgs> for FoundArgs {
-    fn from(AddMachineArgs { machine, dir, also, port, member }: AddMachineArgs) -> Self {
-        Self { dir, also, port, member, add: Some(machine), ..Self::default() }
+    fn from(
+        AddMachineArgs { machine, dir, also, port, member, restored_member }: AddMachineArgs,
+    ) -> Self {
+        Self { dir, also, port, member, restored_member, add: Some(machine), ..Self::default() }
     }
 }
 
@@ -208,6 +215,11 @@ impl Machine {
         let all = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
         SocketAddr::new(self.host.parse().unwrap_or(all), port)
     }
+}
+
+pub(crate) fn address(text: &str) -> Result<String, String> {
+    coffer_service::config::host_port(text)
+        .ok_or_else(|| "expected host:port, such as one.example.org:7421".to_owned())
 }
 
 /// `coffer found`
@@ -256,6 +268,7 @@ fn found(global: &Global, args: &FoundArgs) -> Result<()> {
             port,
             also: &args.also,
             is_later: false,
+            restored_member: None,
         };
         for role in roles {
             site.install(role, number == 0)?;

@@ -44,16 +44,16 @@ pub(crate) struct AuthorityArgs {
 
 /// How and what is logged.
 #[derive(Debug, clap::Args)]
-struct LogOutput {
+pub(crate) struct LogOutput {
     /// Write logs as JSON lines
     #[arg(long)]
     log_json: bool,
     #[command(flatten)]
-    logging: LogArgs,
+    pub(crate) logging: LogArgs,
 }
 
 impl LogOutput {
-    const fn format(&self) -> LogFormat {
+    pub(crate) const fn format(&self) -> LogFormat {
         if self.log_json { LogFormat::Json } else { LogFormat::Text }
     }
 }

@@ -741,7 +741,10 @@ impl Session {
             from: Change { key: from_key, expected: Some(created), leaf: moved },
             to: Change { key: to_key, expected, leaf },
         };
-        let ops = vec![create, PlannedOp::within(&parent.vault, rename, vec![sealed_name])];
+        let ops = vec![
+            create,
+            PlannedOp::within(&parent.vault, rename, vec![sealed_name]).linking(target.name),
+        ];
         let etag = ops[0].etag(&cluster);
         for outcome in self.metadata.changes()?.apply_together(ops).await? {
             outcome.map_err(|rejection| ClientError::rejected(rejection, target.path))?;

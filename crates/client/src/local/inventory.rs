@@ -76,6 +76,17 @@ impl Inventory {
             .map_err(|error| ClientError::local("write", &path, error))
     }
 
+    /// Copies the entries that were seen up to `revision`.
+    pub(crate) fn copy_until(&self, revision: u64, to: &Self) -> Result<(), ClientError> {
+        let files = self.0.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
+        for directory in files.filter_map(|file| file.file_name().to_str()?.parse().ok()) {
+            let mut records = self.read(directory)?;
+            records.retain(|_, record| record.seen.revision <= revision);
+            to.write(directory, &records)?;
+        }
+        Ok(())
+    }
+
     /// Forgets a directory and everything below it. Returns whether anything was known.
     pub(crate) fn forget_tree(&self, directory: InodeId) -> Result<bool, ClientError> {
         let (mut open, mut was_known) = (vec![directory], false);

@@ -19,6 +19,7 @@ use crate::local::state_dir::read_if_there;
 use crate::local::watermarks::damaged;
 use crate::types::error::ClientError;
 
+pub(crate) const FILE: &str = "log";
 const FORMAT: u8 = 1;
 /// About 1 MiB. Beyond this, the oldest claims are dropped and counted.
 const PENDING_MAX: usize = 4096;
@@ -59,6 +60,14 @@ impl KnownLog {
     pub(crate) fn write(&self, path: &Path) -> Result<(), ClientError> {
         write_atomically(path, &encode(&(FORMAT, self)), PRIVATE_FILE)
             .map_err(|error| ClientError::local("write", path, error))
+    }
+
+    /// What remains after a recovery with `common` entries. Members cannot confirm the claims of another timeline.
+    pub(crate) fn until(self, common: u64) -> Self {
+        Self {
+            confirmed: self.confirmed.filter(|signed| signed.head.size <= common),
+            ..Self::default()
+        }
     }
 
     pub(crate) fn ids(&self) -> BTreeSet<ClaimId> {

@@ -33,6 +33,7 @@ const HEADS_MAX: usize = 16 * 1024;
 /// The marks are not written more often than this, except at the end.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 const EPOCH_MARK: &str = "coffer/v1/client/vault";
+pub(crate) const FILE: &str = "seen";
 const FORMAT: u8 = 1;
 
 /// The marks of one user in one cluster.
@@ -180,6 +181,12 @@ impl Seen {
         let mut marks = self.lock();
         marks.set_back(revision);
         marks.disproved_above = Some(revision);
+    }
+
+    /// Writes what was seen up to `revision` to another file. Blocks.
+    pub(crate) fn save_until(self, revision: u64, path: PathBuf) -> Result<(), ClientError> {
+        self.set_back(revision);
+        Self { path: Some(path), ..self }.save()
     }
 
     /// Checks the revision of an answer to a question that asked for at least `at_least`. `position` is a member's word on

@@ -17,11 +17,13 @@ use coffer_model::encoding::{decode, encode};
 use coffer_model::id::{ClusterId, InodeId, PrincipalId, RequestId};
 use coffer_model::manifest::Slot;
 use coffer_model::merkle::TreeHash;
+use coffer_model::name::FileName;
 use coffer_model::object::{LeafHash, Object};
 use coffer_model::op::{Op, Outcome, Rejection};
 use coffer_model::signing::Signer;
 use coffer_proto::v1 as pb;
 
+use crate::local::changes::Change;
 use crate::metadata::connection::Connection;
 use crate::types::clock::{self, LogClock};
 use crate::types::error::{ClientError, bundle_rejection};
@@ -51,12 +53,22 @@ pub(crate) struct PlannedOp {
     slots: Vec<(u64, Slot)>,
     /// Whether it encrypts a key to somebody who had no access.
     is_grant: bool,
+    /// The name that it gives, for the record of changes.
+    name: Option<FileName>,
 }
 
 impl PlannedOp {
     /// An op outside of trees.
     pub(crate) fn new(op: Op, blobs: Vec<Vec<u8>>) -> Self {
-        Self { op, vaults: Vec::new(), request: None, blobs, slots: Vec::new(), is_grant: false }
+        Self {
+            op,
+            vaults: Vec::new(),
+            request: None,
+            blobs,
+            slots: Vec::new(),
+            is_grant: false,
+            name: None,
+        }
     }
 
     /// An op on what lies in a vault.
@@ -83,6 +95,46 @@ impl PlannedOp {
     /// The same op, which is sent only if a second member confirms the answers that it relies on.
     pub(crate) fn granting(self, is_grant: bool) -> Self {
         Self { is_grant, ..self }
+    }
+
+    /// The same op, which gives an inode this name.
+    pub(crate) fn linking(self, name: &FileName) -> Self {
+        Self { name: Some(name.clone()), ..self }
+    }
+
+    /// The op as a change that the user would miss; none for sessions, counters and steps of other changes.
+    fn change(&self, revision: u64) -> Option<Change> {
+        let (inode, directory) = match &self.op {
+            Op::Create { entry, .. }
+            | Op::Rename { to: entry, .. }
+            | Op::Move { to: entry, .. }
+            | Op::Undelete { entry } => (entry.leaf.inode, Some(entry.key.directory)),
+            Op::Remove { entry, .. } => (entry.leaf.inode, None),
+            Op::Commit { head, .. } => (head.change.key, None),
+            Op::SetAttrs { attrs } => (attrs.key, None),
+            Op::Share { vault, .. }
+            | Op::Rekey { vault }
+            | Op::Revoke { vault }
+            | Op::CreateGroup { vault, .. } => (vault.key, None),
+            Op::SetRetention { directory, .. } => (*directory, None),
+            Op::RequestPurge { target, .. } | Op::CancelPurge { target } => {
+                (target.directory, None)
+            }
+            Op::Register { .. }
+            | Op::UpdateUser { .. }
+            | Op::RenewUser { .. }
+            | Op::OpenSession { .. }
+            | Op::CloseSession { .. }
+            | Op::SealSession { .. }
+            | Op::EndSessions
+            | Op::Stage { .. }
+            | Op::Require { .. }
+            | Op::Renew { .. }
+            | Op::CountDownload { .. } => return None,
+        };
+        let linked = directory
+            .map(|directory| (directory, self.name.as_ref().map(|name| name.as_str().to_owned())));
+        Some(Change { revision, verb: self.op.verb().to_owned(), inode, linked })
     }
 
     /// What an op that handles the keys of a share needs before it is sent.
@@ -444,6 +496,13 @@ pub(crate) async fn submit(
             Ok(response) => {
                 let (outcomes, _) = settled(&response)?;
                 let pb::SubmitResponse { revision, position, .. } = response;
+                if let Some(log) = &by.members.changes {
+                    let applied =
+                        planned.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
+                    applied
+                        .filter_map(|(op, _)| op.change(revision))
+                        .for_each(|change| log.note(change));
+                }
                 return Ok(Submitted { outcomes, revision, position });
             }
             Err(status) => status,

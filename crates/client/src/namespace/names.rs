@@ -324,7 +324,7 @@ impl Session {
             head: None,
         };
         let secret = parent.secret.directory_for(&write);
-        let op = PlannedOp::within(&parent.vault, op, vec![sealed_name, sealed]);
+        let op = PlannedOp::within(&parent.vault, op, vec![sealed_name, sealed]).linking(name);
         (Arc::new(Directory::new(inode, secret, &parent.vault)), op)
     }
 

@@ -321,6 +321,8 @@ impl Session {
             Some(from) => Op::Rename { from, to },
             None => Op::Undelete { entry: to },
         };
-        Ok(PlannedOp::within(&parent.vault, op, vec![sealed_name]).and_within(&was_in.vault))
+        Ok(PlannedOp::within(&parent.vault, op, vec![sealed_name])
+            .and_within(&was_in.vault)
+            .linking(name))
     }
 }

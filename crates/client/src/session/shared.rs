@@ -5,6 +5,7 @@ use std::thread::available_parallelism;
 use std::time::Instant;
 
 use coffer_crypto::hpke::{VaultKeyContext, open_vault_key};
+use coffer_crypto::local::LocalKey;
 use coffer_crypto::session::{BearerToken, KeptSession};
 use coffer_crypto::sign::SessionKey;
 use coffer_model::hash::payload_hash;
@@ -22,7 +23,7 @@ use crate::chunk::transfer::Chunks;
 use crate::local::journal::Journal;
 use crate::local::signing_pin::SigningPin;
 use crate::local::state_dir::StateDir;
-use crate::local::watermarks::Seen;
+
 use crate::metadata::Metadata;
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::connection::{Connection, Login};
@@ -111,14 +112,15 @@ impl Session {
             Checkpoints::at(user_dir.as_ref().map(|dir| dir.join("checkpoints")));
         let people = user_dir.as_ref().map(|dir| dir.join("people"));
         let people = People::load(people, (&name, principal, identity), &secrets.pins)?;
-        let seen = Arc::new(Seen::load(user_dir.as_ref().map(|dir| dir.join("seen")))?);
+
         let members = Members::new(
             Arc::clone(&transport),
             &pinned,
             pin,
             user_dir.clone(),
-            Some(Arc::clone(&seen)),
+            Some(LocalKey::of(&secrets.hpke)),
         )?;
+        let seen = members.seen();
         let connection = Arc::new(Connection {
             transport,
             cluster,
@@ -156,11 +158,15 @@ impl Session {
     }
 
     /// Continues under another login of the same user, without interrupting operations in flight. Returns false, and changes
-    /// nothing, if the login is of another user or cluster, or if the user's keys have been replaced.
+    /// nothing, if the login is of another user, cluster or timeline, or if the user's keys have been replaced.
     pub fn continue_as(&self, state: SessionState) -> bool {
         let connection = self.connection();
         let is_same = (state.pinned.cluster, state.principal, state.vault_hash)
-            == (connection.cluster, connection.principal, self.shared.home_list);
+            == (connection.cluster, connection.principal, self.shared.home_list)
+            && state
+                .pinned
+                .followed()
+                .is_ok_and(|it| Some(it.timeline()) == connection.members.timeline);
         if is_same {
             connection.verifier.trust_session(&state.certificate.certificate);
             *connection.login.write().unwrap_or_else(PoisonError::into_inner) =

@@ -2,17 +2,15 @@
 
 use std::path::PathBuf;
 
-use coffer_model::id::ClusterId;
-use coffer_model::name::UserName;
-
 use super::Session;
 use crate::local::state_dir::StateDir;
-use crate::local::{evidence, inventory};
+use crate::local::{evidence, inventory, known_log, timeline, watermarks};
+use crate::session::state::SessionState;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 
 /// The files in a user's state directory that describe the verified state.
-const VERIFIED_STATE: [&str; 3] = ["log", "seen", "position"];
+const VERIFIED_STATE: [&str; 3] = [known_log::FILE, watermarks::FILE, "position"];
 
 /// How far this machine has verified a cluster.
 #[derive(Clone, Debug)]
@@ -74,11 +72,11 @@ impl Session {
 /// pinned keys and the requirement of signed answers stay.
 pub fn forget_verified_state(
     state_dir: &StateDir,
-    cluster: &ClusterId,
-    name: &UserName,
+    login: &SessionState,
     keep_inventory: bool,
 ) -> Result<(), ClientError> {
-    let Some(dir) = state_dir.of_user(cluster, name) else { return Ok(()) };
+    let Some(dir) = state_dir.of_user(&login.cluster(), login.name()) else { return Ok(()) };
+    let dir = timeline::open(&dir, &login.pinned.followed()?.recoveries)?;
     let inventory = (!keep_inventory).then_some(inventory::FOLDER);
     for path in VERIFIED_STATE.into_iter().chain(inventory).map(|name| dir.join(name)) {
         let removed = if path.is_dir() {

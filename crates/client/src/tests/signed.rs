@@ -181,7 +181,8 @@ async fn a_write_that_a_member_acknowledges_and_drops_is_reported_until_it_is_di
     let next = world.again("state").await;
     assert!(matches!(next.cross_check().await, Err(ClientError::Contradicted { .. })));
     let dir = StateDir::at(world.dir.path().join("state"));
-    forget_verified_state(&dir, &world.cluster.cluster, &world.user.name, false).unwrap();
+    let login = world.cluster.login_state(&world.user, &StateDir::nowhere()).await;
+    forget_verified_state(&dir, &login, false).unwrap();
     let next = world.again("state").await;
     assert_eq!(read(&next, "/ada/docs/file").await.unwrap(), b"one");
     next.cross_check().await.unwrap();

@@ -103,7 +103,8 @@ async fn the_inventory_alone_reveals_an_older_version() {
     world.cluster.restore(&before);
     let dir = StateDir::at(world.dir.path().join("state"));
     drop(world.session);
-    crate::forget_verified_state(&dir, &world.cluster.cluster, &world.user.name, true).unwrap();
+    let login = world.cluster.login_state(&world.user, &StateDir::nowhere()).await;
+    crate::forget_verified_state(&dir, &login, true).unwrap();
     let session = world.cluster.login(&world.user, &dir).await;
     assert_eq!(
         changes(&session, "/ada").await,

@@ -102,7 +102,7 @@ impl Session {
     pub async fn verify(&self, path: &RemotePath) -> Result<VerifyReport, ClientError> {
         let (connection, session) = (self.connection(), self.strict());
         let guard = connection.members.guard_with_all();
-        let inventory = Inventory::of(connection.members.user_dir());
+        let inventory = Inventory::of(connection.members.timeline_dir());
         let retention_ms = self.status().await?.retention_ms;
         let (report, vanished) = Default::default();
         let mut run = Verification { session, inventory, retention_ms, report, vanished };

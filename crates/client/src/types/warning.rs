@@ -18,6 +18,8 @@ pub enum Warning {
     Unconfirmed,
     /// A check in the background found a contradiction.
     Contradicted(ClientError),
+    /// The login is from before a recovery.
+    Recovered,
 }
 
 impl Warning {
@@ -27,6 +29,7 @@ impl Warning {
             Self::Unsigned => "unsigned",
             Self::Unconfirmed => "unconfirmed",
             Self::Contradicted(_) => "contradicted",
+            Self::Recovered => "recovered",
         }
     }
 
@@ -58,6 +61,7 @@ impl fmt::Display for Warning {
                  doctor`)",
             ),
             Self::Contradicted(error) => error.fmt(f),
+Self::Recovered => f.write_str("the cluster was recovered from an older state; log in again to see which changes are lost"),
         }
     }
 }

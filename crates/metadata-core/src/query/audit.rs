@@ -99,7 +99,11 @@ pub fn revoked_session(
     let now = log_time(tables)?;
     match load::<Row<SessionLeaf>>(tables, Table::Sessions, session.as_hash().as_bytes())? {
         Some(row) if !session_counts(tables, &row, now)? => {
-            Ok(Some(row.leaf.certificate.certificate).filter(|it| it.expires > now))
+            // A recovery ends all sessions, and using one of them is no sign of an attack.
+            let is_recovered =
+                crate::recovery::recovered(tables)?.is_some_and(|it| row.at.sequence < it.revision);
+            Ok(Some(row.leaf.certificate.certificate)
+                .filter(|it| it.expires > now && !is_recovered))
         }
         _ => Ok(None),
     }

@@ -39,23 +39,29 @@ pub fn feed(
     after: u64,
     limit: usize,
 ) -> Result<(Vec<ChunkRow>, u64, bool), TableError> {
-    let from = after.saturating_add(1).to_be_bytes();
-    let scanned = tables.scan(Table::Feed, &from, &[u8::MAX; 9], limit)?;
-    let more = scanned.len() == limit;
-    let mut next = after;
-    let mut rows = Vec::new();
-    for (key, value) in scanned {
-        let key: [u8; 8] = key
-            .as_slice()
-            .try_into()
-            .map_err(|_| TableError("a feed position has 8 bytes".to_owned()))?;
-        next = u64::from_be_bytes(key);
-        let row: ChunkRow = parse(Table::Feed, &value)?;
-        if holds(layouts, node, &row.chunk) {
-            rows.push(row);
-        }
-    }
+    let scanned = feed_rows(tables, after, u64::MAX, limit)?;
+    let (next, more) =
+        (scanned.last().map_or(after, |(position, _)| *position), scanned.len() == limit);
+    let rows = scanned
+        .into_iter()
+        .map(|(_, row)| row)
+        .filter(|row| holds(layouts, node, &row.chunk))
+        .collect();
     Ok((rows, next, more))
+}
+
+/// Up to `limit` rows of the feed above `after` and up to `until`, with their positions.
+pub fn feed_rows(
+    tables: &impl Tables,
+    after: u64,
+    until: u64,
+    limit: usize,
+) -> Result<Vec<(u64, ChunkRow)>, TableError> {
+    let (from, to) = (after.saturating_add(1).to_be_bytes(), after_prefix(&until.to_be_bytes()));
+    let row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        Ok((u64::from_be_bytes(parse(Table::Feed, key)?), parse(Table::Feed, value)?))
+    };
+    tables.scan(Table::Feed, &from, &to, limit)?.iter().map(row).collect()
 }
 
 /// The chunks of a node's partitions after a chunk, by any of the layouts, in order of their ids, each

@@ -748,6 +748,7 @@ fn config_of(
         join_token_file: None,
         replaces: None,
         moved: Moved::default(),
+        restored_member: None,
         wait_until_named: false,
         layout: path("layout"),
         opaque_setup: path("opaque.setup"),

@@ -86,7 +86,7 @@ impl View {
         if size >= head.size {
             return Ok((size == head.size).then_some(head));
         }
-        Ok(Some(LogHead::new(size, self.tree()?.root_at(size)?)))
+        Ok(Some(LogHead { size, root: self.tree()?.root_at(size)?, ..head }))
     }
 
     /// Proves that the first `new` entries extend the first `old`.

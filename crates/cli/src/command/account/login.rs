@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::command::account::options::user_name;
 use crate::command::history::purge;
 use crate::command::peers::discover::ClusterArgs;
-use crate::command::security::alerts;
+use crate::command::security::{alerts, lost};
 use crate::context::Console;
 use crate::ui::args::PasswordArgs;
 use crate::ui::{output, password};
@@ -41,7 +41,11 @@ impl Login {
             &format!("logged in as {name} until {until}"),
         );
         if let Ok(session) = console.session() {
-            tokio::join!(alerts::mention(&session), purge::mention(&session));
+            tokio::join!(
+                alerts::mention(&session),
+                purge::mention(&session),
+                lost::mention(&session, state.expires().unix_ms())
+            );
         }
         Ok(())
     }

@@ -4,11 +4,13 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
-use coffer_service::config::host_port;
 
+use crate::command::admin::accept::{AcceptArgs, accept};
+use crate::command::admin::nodes::find_waiting;
 use crate::command::admin::{AdminArgs, Operator, public_key_of};
 use crate::context::Console;
 use crate::provision::bootstrap::Role;
+use crate::provision::machines::address;
 use crate::ui::args::Global;
 
 /// `coffer member`
@@ -53,6 +55,17 @@ pub(crate) enum MemberCommand {
         #[command(flatten)]
         admin: AdminArgs,
     },
+    /// Prepare a member that continues alone after the majority is lost
+    ///
+    /// With --from, restores a backup to an empty volume. Without it, uses the volume of a surviving member, which
+    /// must be stopped. Then start the member, and run `coffer member accept` with the code that is printed.
+    #[cfg(feature = "server")]
+    Restore(crate::command::backup::restore::RestoreArgs),
+    /// Let the cluster continue from a restored member
+    ///
+    /// Changes after the restored state are lost for good, all other members are removed, and all sessions end. Nothing
+    /// is purged until you run `coffer cluster set retention`.
+    Accept(AcceptArgs),
     /// Make an unchecked member trust its state without a comparison
     ///
     /// A member that has installed a snapshot confirms no answers until its state matches that of a third member. If no
@@ -67,7 +80,8 @@ pub(crate) enum MemberCommand {
 /// A member whose volume is prepared; in a `coffer dev` cluster it is made.
 #[derive(Debug, Args)]
 pub(crate) struct NewMember {
-    /// A machine prepared with `coffer cluster add-machine --member`; requires --dir
+    /// A waiting member's host name or ID; with --dir, a machine from `coffer cluster add-machine --member`
+    #[arg(value_name = "NAME")]
     machine: Option<String>,
     /// The new member's ID (16 hexadecimal digits)
     #[arg(
@@ -83,11 +97,6 @@ pub(crate) struct NewMember {
     /// The address at which other servers reach it
     #[arg(long, value_name = "HOST:PORT", requires = "id", value_parser = address)]
     address: Option<String>,
-}
-
-/// A descriptor with another text in this place would cut the member off.
-fn address(text: &str) -> Result<String, String> {
-    host_port(text).ok_or_else(|| "expected host:port, such as one.example.org:7421".to_owned())
 }
 
 /// `coffer member set`
@@ -135,6 +144,9 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         MemberCommand::List => return Console { global }.member_list().await,
         #[cfg(feature = "server")]
         MemberCommand::TrustState { dir } => return trust_state(&Console { global }, dir),
+        #[cfg(feature = "server")]
+        MemberCommand::Restore(args) => return args.run(&Console { global }).await,
+        MemberCommand::Accept(args) => return accept(&global, args).await,
         MemberCommand::Set { member, admin, address } => {
             return set(&global, admin, &member, address).await;
         }
@@ -146,6 +158,13 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
     let lost = lost.map(|member| operator.member(&member)).transpose()?;
     let new = match new {
         None => None,
+        Some(NewMember { machine: Some(name), .. }) if operator.machines.is_none() => {
+            let waiting =
+                find_waiting(operator.cluster.status().await?.waiting_members, &name, "member")?;
+            let key = public_key_of(&waiting.public_key)?;
+            operator.told(&format!("adding {} with the public key {key}", waiting.address));
+            Some(Member { id: waiting.id.parse()?, key, address: waiting.address })
+        }
         Some(NewMember { machine: Some(machine), .. }) => {
             let made = operator.added(&machine)?.member.with_context(|| {
                 format!("{machine} has no metadata member; prepare a machine with `coffer cluster add-machine --member`")

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use coffer_client::admin::Layouts;
 use coffer_metadata_core::layout;
 use coffer_model::descriptor::{Descriptor, StorageNode};
-use coffer_model::id::NodeId;
+use coffer_model::id::{MemberId, NodeId};
 use coffer_model::layout::Layout;
 use coffer_proto::v1::WaitingNode;
 use coffer_service::grpc::channel::host_of;
@@ -30,7 +30,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 pub(crate) struct WaitArgs {
     /// Show progress and wait until rebalancing is complete
     #[arg(long)]
-    wait: bool,
+    pub(super) wait: bool,
 }
 
 /// `coffer node`
@@ -144,7 +144,11 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
                     (node.id.parse()?, public_key_of(&node.public_key)?, machine)
                 }
                 (Some(name), _, _) => {
-                    let node = waiting_node(operator.cluster.status().await?.waiting_nodes, &name)?;
+                    let node = find_waiting(
+                        operator.cluster.status().await?.waiting_nodes,
+                        &name,
+                        "node",
+                    )?;
                     let (id, key) = (node.id.parse()?, public_key_of(&node.public_key)?);
                     operator.told(&format!("adding {} with the public key {key}", node.address));
                     (id, key, node.zone)
@@ -234,10 +238,15 @@ pub(crate) async fn node(global: Global, command: NodeCommand) -> Result<()> {
     }
 }
 
-/// The one waiting node that has this ID, address, host name or first label of its host name.
-fn waiting_node(mut nodes: Vec<WaitingNode>, name: &str) -> Result<WaitingNode> {
+/// The one waiting server that has this ID, address, host name or first label of its host name. `kind` is its command.
+pub(super) fn find_waiting(
+    mut nodes: Vec<WaitingNode>,
+    name: &str,
+    kind: &str,
+) -> Result<WaitingNode> {
     let name = name.trim();
-    let is_id = name.parse::<NodeId>().is_ok();
+    let is_id = name.parse::<NodeId>().is_ok() || name.parse::<MemberId>().is_ok();
+    let what = if kind == "node" { "storage node" } else { "metadata member" };
     nodes.retain(|node| {
         let host = host_of(&node.address);
         let label = host.split('.').next().unwrap_or(host);
@@ -247,10 +256,10 @@ fn waiting_node(mut nodes: Vec<WaitingNode>, name: &str) -> Result<WaitingNode> 
     match (nodes.pop(), nodes.is_empty()) {
         (Some(node), true) => Ok(node),
         (Some(_), false) => bail!(
-            "several waiting storage nodes are named {name}; find the ID in the node's log and pass that instead"
+            "several waiting {what}s are named {name}; find the ID in the {kind}'s log and pass that instead"
         ),
         (None, _) => bail!(
-            "no storage node named {name} is waiting; see `coffer node list`. For a machine from `coffer cluster \
+            "no {what} named {name} is waiting; see `coffer {kind} list`. For a machine from `coffer cluster \
              add-machine`, pass --dir with the cluster directory"
         ),
     }
@@ -305,7 +314,7 @@ pub(crate) async fn layout(global: Global, command: LayoutCommand) -> Result<()>
 }
 
 impl Operator<'_> {
-    async fn apply_layout(&self, wait: &WaitArgs, anew: bool) -> Result<()> {
+    pub(super) async fn apply_layout(&self, wait: &WaitArgs, anew: bool) -> Result<()> {
         let layouts = self.cluster.layouts().await?;
         let next = layout::next(&layouts.current, &self.cluster.descriptor().nodes)?;
         let movement = layout::movement(&layouts.current, &next);
@@ -353,7 +362,7 @@ impl Operator<'_> {
         }
     }
 
-    async fn wait_for_report(&self, node: NodeId) -> Result<()> {
+    pub(super) async fn wait_for_report(&self, node: NodeId) -> Result<()> {
         let (id, began) = (node.to_string(), Instant::now());
         loop {
             let status = self.cluster.status().await?;

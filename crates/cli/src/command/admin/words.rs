@@ -7,8 +7,10 @@ use anyhow::Result;
 use coffer_client::Administration;
 use coffer_model::descriptor::{Descriptor, Member, ReplacementPolicy, StorageNode};
 use coffer_model::hash::payload_hash;
+use coffer_model::id::ClusterId;
 use coffer_model::order::{Decision, Order};
 use coffer_model::proposal::{Proposed, Review};
+use coffer_model::recovery::{Recovery, restore_code};
 use coffer_model::signing::PublicKey;
 use serde_json::{Value, json};
 
@@ -16,6 +18,7 @@ use crate::ui::output::{self, bytes_text, time_text};
 
 /// What the cluster has now, as far as a proposal is about it.
 pub(super) struct InForce {
+    cluster: ClusterId,
     descriptor: Descriptor,
     retention_ms: u64,
     /// The quota of homes that have none of their own.
@@ -26,6 +29,7 @@ impl InForce {
     pub(super) async fn ask(cluster: &Administration) -> Result<Self> {
         let status = cluster.status().await?;
         Ok(Self {
+            cluster: cluster.cluster(),
             descriptor: cluster.descriptor().clone(),
             retention_ms: status.retention_ms,
             quota_bytes: status.default_quota_bytes,
@@ -35,7 +39,7 @@ impl InForce {
     /// One line for each change.
     pub(super) fn changes(&self, review: &Review) -> Vec<String> {
         match &review.proposed {
-            Proposed::Descriptor(next) => descriptor_changes(&self.descriptor, next),
+            Proposed::Descriptor(next) => descriptor_changes(&self.cluster, &self.descriptor, next),
             Proposed::Order { order, user } => {
                 vec![self.order_change(order, user.as_ref().map(|user| user.as_str()))]
             }
@@ -126,7 +130,7 @@ pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
     })
 }
 
-fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
+fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) -> Vec<String> {
     // Every field is taken out by name, so that a new one cannot be forgotten here. Number and former were
     // compared already.
     let Descriptor {
@@ -144,6 +148,12 @@ fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
         open_registration,
     } = next;
     let mut lines = Vec::new();
+    let recovery = Recovery::between(now, next);
+    if let Some(recovery) = recovery {
+        let codes: Vec<String> =
+            members.iter().map(|member| restore_code(cluster, member, &recovery)).collect();
+        lines.push(format!("RECOVERY: continue from revision {} of {}, and lose all later changes (restore code {})", recovery.common, output::log_time_text(recovery.time_ms()), codes.join(", ")));
+    }
     let (before, after) = (&now.administrators, administrators);
     lines.extend(gone(before, after).map(|key| format!("remove administrator {key}")));
     lines.extend(gone(after, before).map(|key| format!("add administrator {key}")));
@@ -178,7 +188,7 @@ fn descriptor_changes(now: &Descriptor, next: &Descriptor) -> Vec<String> {
             fingerprint(&now.authority)
         ));
     }
-    if *suite != now.suite || *nonce != now.nonce {
+    if *suite != now.suite || *nonce != now.nonce && recovery.is_none() {
         lines.push(
             "change the cipher suite or nonce (warning: no coffer command proposes this)"
                 .to_owned(),

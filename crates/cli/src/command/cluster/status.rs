@@ -95,7 +95,7 @@ impl Console {
 
     pub(crate) async fn node_list(&self, only_waiting: bool) -> Result<()> {
         let status = self.cluster_status().await?;
-        let waiting = status.waiting_nodes.iter().map(waiting_line);
+        let waiting = status.waiting_nodes.iter().map(|node| waiting_line(node, "node"));
         let (value, lines): (Value, Vec<String>) = if only_waiting {
             (status.waiting_nodes.iter().map(waiting_json).collect(), waiting.collect())
         } else {
@@ -110,7 +110,8 @@ impl Console {
 
     pub(crate) async fn member_list(&self) -> Result<()> {
         let status = self.cluster_status().await?;
-        let lines: Vec<String> = status.members.iter().map(member_line).collect();
+        let waiting = status.waiting_members.iter().map(|member| waiting_line(member, "member"));
+        let lines: Vec<String> = status.members.iter().map(member_line).chain(waiting).collect();
         self.show(&status.members.iter().map(member_json).collect(), &lines.join("\n"));
         Ok(())
     }
@@ -170,6 +171,13 @@ impl Seen {
             "retention_ms": status.retention_ms,
             "default_quota_bytes": status.default_quota_bytes,
             "feed_position": status.feed_position,
+            "recovery": status.recovery.map(|it| json!({
+                "timeline": it.timeline,
+                "revision": it.revision,
+                "time_ms": it.time_ms,
+                "purging_suspended": it.purging_suspended,
+            })),
+            "awaits_acceptance": status.restored_member.is_some(),
             "path": self.path.map(|(path, reach)| json!({
                 "taken": path_taken(path, reach),
                 "open_nodes": reach.map(|it| it.open),
@@ -192,6 +200,10 @@ impl Seen {
             };
             let _ = write!(text, "\n{mark} {what}\n    {fix}");
         }
+        if status.restored_member.is_some() {
+            let time = output::log_time_text(status.log_time_ms);
+            return text + &format!("\n\nrestored  revision {} of {time}", status.revision);
+        }
         text += &self.progress();
         let sum = |of: fn(&NodeStatus) -> u64| status.nodes.iter().map(of).sum::<u64>();
         let _ = write!(text, "\n\nspace     {}", room_text(status));
@@ -204,7 +216,10 @@ impl Seen {
             let when = match held_until_ms.saturating_sub(status.log_time_ms) {
                 0 => "as soon as the members release it".to_owned(),
                 left_ms => {
-                    format!("within {}, when its upload receipts expire", span_text(left_ms))
+                    format!(
+                        "within {}, when `keep_purged` and upload receipts expire",
+                        span_text(left_ms)
+                    )
                 }
             };
             let _ = write!(
@@ -227,6 +242,14 @@ impl Seen {
             status.revision,
             output::log_time_text(status.log_time_ms)
         );
+        if let Some(recovery) = status.recovery {
+            let _ = write!(
+                text,
+                "\nrecovery  from revision {} of {}",
+                recovery.revision,
+                output::log_time_text(recovery.time_ms)
+            );
+        }
         text += match (status.signs_answers, status.members.len()) {
             (false, _) => "\nanswers   not signed until all servers are upgraded",
             (true, 1) => "\nanswers   signed, but one member alone cannot be cross-checked",
@@ -405,9 +428,9 @@ pub(crate) fn findings_json(findings: &[Finding], level: Level) -> Vec<Value> {
     of_level.map(|it| json!({ "what": it.what, "fix": it.fix })).collect()
 }
 
-fn waiting_line(WaitingNode { id, address, zone, .. }: &WaitingNode) -> String {
+fn waiting_line(WaitingNode { id, address, zone, .. }: &WaitingNode, kind: &str) -> String {
     let zone = if zone.is_empty() { String::new() } else { format!(", zone {zone}") };
-    format!("{id}  {address:<21} waiting for `coffer node add`{zone}")
+    format!("{id}  {address:<21} waiting for `coffer {kind} add`{zone}")
 }
 
 fn waiting_json(WaitingNode { id, public_key, address, zone }: &WaitingNode) -> Value {

@@ -59,6 +59,7 @@ impl MountArgs {
         rustix::thread::disable_transparent_huge_pages(true).ok();
         let root = self.remote.as_deref().map(path).transpose()?;
         let serve = async |session: &Session| {
+            session.record_no_names();
             let root = root.unwrap_or_else(|| RemotePath::of_home(session.name().clone()));
             let value = json!({ "mounted": root.to_string(), "dir": self.dir.to_string_lossy() });
             let text = format!("mounted {root} at {}; press Ctrl-C to unmount", self.dir.display());

@@ -37,6 +37,8 @@ pub(crate) enum ProofCommand {
         /// The file that an error message or `coffer doctor` named
         file: PathBuf,
     },
+    /// List the changes from this machine that were lost when the cluster was restored
+    Lost,
     /// Accept the cluster's current state after a rollback
     ///
     /// Forgets the log, the versions and the inventory that this machine has verified for the logged-in user, and the
@@ -56,14 +58,10 @@ impl ProofCommand {
         match self {
             Self::Checkpoint { since, keys } => checkpoint(console, since, keys).await,
             Self::Show { file } => show(console, &file),
+            Self::Lost => super::lost::run(console).await,
             Self::Dismiss { keep_inventory } => {
                 let state = console.session_state()?;
-                forget_verified_state(
-                    &StateDir::standard()?,
-                    &state.cluster(),
-                    state.name(),
-                    keep_inventory,
-                )?;
+                forget_verified_state(&StateDir::standard()?, &state, keep_inventory)?;
                 let text = format!(
                     "this machine now accepts the cluster's current state for {}",
                     state.name()

@@ -26,6 +26,8 @@ pub(super) struct Site<'a> {
     pub(super) also: &'a [String],
     /// Whether the first descriptor does not name it.
     pub(super) is_later: bool,
+    /// The address of a restored member, if the machine is prepared for a restore.
+    pub(super) restored_member: Option<&'a str>,
 }
 
 /// The volume of a server, which only it writes to.
@@ -92,6 +94,9 @@ impl Site<'_> {
                 Role::Metadata => "successors = \"../successors\"\nwait_until_named = true\n",
                 Role::Gateway => "successors = \"../successors\"\n",
             };
+        }
+        if let Some(address) = self.restored_member {
+            config += &format!("restored_member = \"{address}\"\n");
         }
         config += "\n[tls]\nca = \"tls/ca.pem\"\ncertificate = \"tls/certificate.pem\"\nkey = \"tls/key.pem\"\n";
         config

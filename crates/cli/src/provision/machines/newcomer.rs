@@ -38,16 +38,12 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     let secret = dir.join("secret");
     let authority =
         OneBoxCa::load(&secret).context("cannot load the CA key that signs certificates")?;
-    let endpoint = endpoint(global, Some(dir))?;
-    let cluster = Administration::connect(&endpoint, &StateDir::standard()?).await?;
-    ensure!(
-        cluster.cluster().to_string() == record.cluster,
-        "the server belongs to cluster {}, but {} belongs to cluster {}; check --server and --dir",
-        cluster.cluster(),
-        dir.display(),
-        record.cluster
-    );
-
+    // A restored member has the descriptors, and the new servers fetch them from it.
+    let successors = if args.restored_member.is_some() {
+        Vec::new()
+    } else {
+        successors(global, dir, &record).await?
+    };
     let staged = tempfile::Builder::new().prefix(".new-").tempdir_in(dir)?;
     let port = args.port.unwrap_or(record.port);
     let mut also = record.also.clone();
@@ -59,6 +55,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
         port,
         also: &also,
         is_later: true,
+        restored_member: args.restored_member.as_deref(),
     };
     let seat = |id: String, key: PublicKey, role| Seat {
         id,
@@ -68,12 +65,11 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     for file in [descriptor_file(dir), dir.join(LAYOUT_FILE), authority_file(dir)] {
         copy_into(&site.home, &file)?;
     }
-    let successors = cluster.successors();
-    let encoded = encode(&successors.to_vec());
+    let encoded = encode(&successors);
     write_atomically(&site.home.join(SUCCESSORS_FILE), &encoded, PRIVATE_FILE)?;
     let data = volume(&site.home, Role::Storage);
     let (id, key) = init_node(&data)?;
-    install_descriptors(&data, successors)?;
+    install_descriptors(&data, &successors)?;
     let node = seat(id.to_string(), key, Role::Storage);
     let mut roles = vec![Role::Storage, Role::Gateway];
     let mut member = None;
@@ -100,10 +96,29 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     if global.json {
         let folder = home.display().to_string();
         output::json(&json!({ "folder": folder, "node": added.node, "member": added.member }));
+    } else if args.restored_member.is_some() {
+        output::line(&format!(
+            "Copy {} to the machine, and follow the manual's steps for a restore.",
+            home.display()
+        ));
     } else {
         output::line(&next_steps(dir, machine, args.member));
     }
     Ok(())
+}
+
+/// The cluster's descriptors after the first.
+async fn successors(global: &Global, dir: &Path, record: &Record) -> Result<Vec<Vec<u8>>> {
+    let cluster =
+        Administration::connect(&endpoint(global, Some(dir))?, &StateDir::standard()?).await?;
+    ensure!(
+        cluster.cluster().to_string() == record.cluster,
+        "the server belongs to cluster {}, but {} belongs to cluster {}; check --server and --dir",
+        cluster.cluster(),
+        dir.display(),
+        record.cluster
+    );
+    Ok(cluster.successors().to_vec())
 }
 
 fn copy_into(folder: &Path, file: &Path) -> Result<()> {

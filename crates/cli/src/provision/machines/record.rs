@@ -34,7 +34,7 @@ pub(crate) struct Record {
     pub(super) also: Vec<String>,
     /// Machines whose folders were made later, by name.
     #[serde(default)]
-    pub(super) added: BTreeMap<String, Added>,
+    pub(crate) added: BTreeMap<String, Added>,
 }
 
 const fn standard_port() -> u16 {

@@ -1,13 +1,45 @@
 //! Which errors of the server roles are caused by the configuration, and which by the volume.
 
 use coffer_authority::EnrolError;
+use coffer_backup::BackupError;
 use coffer_kubernetes::PrepareError;
+use coffer_login::SetupError;
+use coffer_metadata_raft::{GroupError, RestoreError};
+use tonic::Code;
 
 pub(super) fn number_of(error: &anyhow::Error) -> Option<u8> {
+    if let Some(error) = error.downcast_ref() {
+        return Some(of_backup(error));
+    }
+    match error.downcast_ref() {
+        Some(RestoreError::Foreign { .. } | RestoreError::Invalid(_)) => {
+            return Some(super::UNVERIFIED);
+        }
+        Some(RestoreError::Address | RestoreError::Group(_)) => return Some(super::CONFIGURATION),
+        Some(_) => return Some(super::VOLUME),
+        None if error.is::<SetupError>() || error.is::<GroupError>() => {
+            return Some(super::CONFIGURATION);
+        }
+        None => {}
+    }
     if error.chain().any(is_of_the_configuration) {
         return Some(super::CONFIGURATION);
     }
     error.chain().any(is_of_the_volume).then_some(super::VOLUME)
+}
+
+fn of_backup(error: &BackupError) -> u8 {
+    match error {
+        BackupError::NotFound(_) => 3,
+        BackupError::Cluster(status) if status.code() == Code::PermissionDenied => 6,
+        BackupError::WrongKey { .. } => 7,
+        BackupError::Cluster(_) => 9,
+        BackupError::Damaged { .. } | BackupError::Foreign(_) | BackupError::Incomplete { .. } => {
+            super::UNVERIFIED
+        }
+        BackupError::Destination(_) | BackupError::Newer(_) => 11,
+        BackupError::Directory { .. } | BackupError::Storage { .. } => super::LOCAL,
+    }
 }
 
 /// Whether another start on this volume would end as this one did.
@@ -26,9 +58,10 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
     // What another error shows as itself is not a cause of it.
     let is_of_member = |error: &MemberError| match error {
         MemberError::Store(error) => is_of_store(error),
-        MemberError::Identity(_) | MemberError::StoreLost { .. } | MemberError::OtherLog { .. } => {
-            true
-        }
+        MemberError::Identity(_)
+        | MemberError::Restore(_)
+        | MemberError::StoreLost { .. }
+        | MemberError::OtherLog { .. } => true,
         _ => false,
     };
     matches!(cause.downcast_ref(), Some(EnrolError::Refused { .. }))
@@ -39,7 +72,7 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
 /// Whether a configuration, or a file that it names, cannot be used.
 fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
     use coffer_gateway::Error as Gateway;
-    use coffer_metadata_raft::{GroupError, MemberError};
+    use coffer_metadata_raft::MemberError;
     use coffer_storage_node::Error as Storage;
     let is_records = |error: &GroupError| {
         matches!(

@@ -201,7 +201,9 @@ impl Goal {
                 (Op::Commit { head, attrs }, blobs)
             }
         };
-        Ok(PlannedOp::within(vault, op, blobs).with_slots(uploaded.changes.clone()))
+        Ok(PlannedOp::within(vault, op, blobs)
+            .linking(target.name)
+            .with_slots(uploaded.changes.clone()))
     }
 }
 

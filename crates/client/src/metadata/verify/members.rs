@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use coffer_crypto::local::LocalKey;
 use coffer_crypto::random::random_bytes;
 use coffer_model::answer::{Logged, Method, Request, SignedStatement};
 use coffer_model::check::{Check, Claim, Subject};
@@ -25,9 +26,11 @@ use self::ledger::{Ledger, Sent};
 pub use self::rounds::CosignedCheckpoint;
 pub(crate) use self::rounds::{Need, check_in_background};
 use super::ensure;
-use crate::local::known_log::KnownLog;
+use crate::local::changes::ChangeLog;
+use crate::local::known_log::{self, KnownLog};
 use crate::local::signing_pin::SigningPin;
-use crate::local::watermarks::Seen;
+use crate::local::timeline;
+use crate::local::watermarks::{self, Seen};
 use crate::transport::pinning::Pinned;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::{ClientError, bundle_rejection};
@@ -49,6 +52,10 @@ pub(crate) struct Members {
     /// Where evidence is saved.
     user_dir: Option<PathBuf>,
     seen: Arc<Seen>,
+    /// The timeline of a session, which ends with it.
+    pub(crate) timeline: Option<u64>,
+    timeline_dir: Option<PathBuf>,
+    pub(crate) changes: Option<ChangeLog>,
     ledger: Mutex<Ledger>,
     /// One round runs at a time.
     turn: tokio::sync::Mutex<()>,
@@ -80,19 +87,28 @@ impl<'a> Call<'a> {
 }
 
 impl Members {
-    /// With `seen`, what was verified earlier is loaded from `user_dir`. Without, it lasts as long as this value.
+    /// For a `session`, what was verified earlier is loaded. Otherwise it lasts as long as this value.
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         pinned: &Pinned,
         pin: Arc<SigningPin>,
         user_dir: Option<PathBuf>,
-        seen: Option<Arc<Seen>>,
+        session: Option<LocalKey>,
     ) -> Result<Self, ClientError> {
-        let log = user_dir.as_ref().filter(|_| seen.is_some()).map(|dir| dir.join(ledger::FILE));
+        let descriptors = Descriptors::new(Arc::clone(&transport), pinned)?;
+        let timeline_dir = user_dir
+            .as_deref()
+            .filter(|_| session.is_some())
+            .map(|dir| timeline::open(dir, &descriptors.recoveries()))
+            .transpose()?;
+        let file = |name| timeline_dir.as_ref().map(|dir| dir.join(name));
         Ok(Self {
-            descriptors: Descriptors::new(Arc::clone(&transport), pinned)?,
-            ledger: Mutex::new(Ledger::load(log)?),
-            seen: seen.map_or_else(|| Seen::load(None).map(Arc::new), Ok)?,
+            ledger: Mutex::new(Ledger::load(file(known_log::FILE))?),
+            seen: Arc::new(Seen::load(file(watermarks::FILE))?),
+            timeline: session.is_some().then(|| descriptors.timeline()),
+            changes: session.map(|key| ChangeLog::new(timeline_dir.as_deref(), key)),
+            descriptors,
+            timeline_dir,
             cluster: pinned.cluster,
             turn: tokio::sync::Mutex::default(),
             wake: Arc::default(),
@@ -108,6 +124,15 @@ impl Members {
 
     pub(crate) fn user_dir(&self) -> Option<&Path> {
         self.user_dir.as_deref()
+    }
+
+    /// Where the verified state of a session's timeline is kept.
+    pub(crate) fn timeline_dir(&self) -> Option<&Path> {
+        self.timeline_dir.as_deref()
+    }
+
+    pub(crate) fn seen(&self) -> Arc<Seen> {
+        Arc::clone(&self.seen)
     }
 
     pub(super) async fn read(
@@ -259,7 +284,17 @@ impl Members {
             return Ok(Err(Status::unavailable("the answer is signed by an unknown member")));
         };
         ensure(signed.verify(&self.cluster, &key).is_ok(), "an answer with an invalid signature")?;
-        ensure(signed.head.timeline == 0, "an answer from an unknown timeline")?;
+        let timeline = self.descriptors.timeline();
+        if self.timeline.is_some_and(|own| own < timeline) {
+            Warning::Recovered.raise();
+            return Err(ClientError::SessionExpired);
+        }
+        if signed.head.timeline < timeline {
+            return Ok(Err(Status::unavailable(
+                "the member that answered is from before the cluster's recovery",
+            )));
+        }
+        ensure(signed.head.timeline == timeline, "an answer from an unknown timeline")?;
         self.pin.pin();
         Ok(Ok(Reply { request, signed, body, is_by_member: current.is_some() }))
     }

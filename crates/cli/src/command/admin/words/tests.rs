@@ -47,7 +47,7 @@ fn every_change_of_a_descriptor_has_its_line() {
     let check = |change: &dyn Fn(&mut Descriptor), wanted: &[&str]| {
         let mut next = now.clone();
         change(&mut next);
-        let lines = descriptor_changes(&now, &next);
+        let lines = descriptor_changes(&ClusterId::from_bytes([1; 32]), &now, &next);
         assert_eq!(lines.len(), wanted.len(), "{lines:?}");
         for (line, part) in lines.iter().zip(wanted) {
             assert!(line.contains(part), "{line} has no {part}");
@@ -56,6 +56,10 @@ fn every_change_of_a_descriptor_has_its_line() {
     check(&|_| {}, &["no changes except the descriptor number"]);
     check(&|next| next.suite = 2, &["the cipher suite or nonce"]);
     check(&|next| next.nonce = [1; 16], &["the cipher suite or nonce"]);
+    check(
+        &|next| next.nonce = Recovery { salt: [0; 2], common: 77, time_s: 0 }.nonce(),
+        &["RECOVERY: continue from revision 77"],
+    );
     check(&|next| next.authority = vec![2], &["change the certificate authority"]);
     check(
         &|next| next.administrators[0] = key(3),
@@ -95,6 +99,7 @@ fn every_change_of_a_descriptor_has_its_line() {
 fn an_order_is_told_beside_what_stands() {
     let home = InodeId::from_bytes([4; 16]);
     let in_force = InForce {
+        cluster: ClusterId::from_bytes([1; 32]),
         descriptor: descriptor(),
         retention_ms: 30 * 86_400_000,
         quota_bytes: Some(1 << 30),

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
-use coffer_model::descriptor::{Descriptor, SignedDescriptor, StorageNode};
+use coffer_model::descriptor::{Descriptor, Followed, SignedDescriptor, StorageNode};
 use coffer_model::id::{ClusterId, MemberId};
+use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
 use tokio::time::Instant;
 
@@ -21,18 +22,22 @@ pub(crate) struct Descriptors {
     first: SignedDescriptor,
     /// The latest descriptor, and the signed ones that lead to it.
     known: RwLock<(Arc<Descriptor>, Vec<Vec<u8>>)>,
+    /// The recoveries in that chain, with their timelines.
+    recoveries: RwLock<Vec<(u64, Recovery)>>,
     /// Removed storage nodes, and when this session learnt of that.
     leaving: Mutex<Vec<(StorageNode, Instant)>>,
 }
 
 impl Descriptors {
     pub(super) fn new(transport: Arc<dyn Transport>, pinned: &Pinned) -> Result<Self, ClientError> {
-        let known = RwLock::new((Arc::new(pinned.descriptor()?), pinned.successors.clone()));
+        let Followed { descriptor, recoveries, .. } = pinned.followed()?;
+        let known = RwLock::new((Arc::new(descriptor), pinned.successors.clone()));
         Ok(Self {
             transport,
             cluster: pinned.cluster,
             first: pinned.descriptor.clone(),
             known,
+            recoveries: RwLock::new(recoveries),
             leaving: Mutex::default(),
         })
     }
@@ -52,7 +57,20 @@ impl Descriptors {
         descriptor
     }
 
-    pub(super) fn chain(&self) -> (SignedDescriptor, Vec<Vec<u8>>) {
+    pub(crate) fn recoveries(&self) -> Vec<(u64, Recovery)> {
+        self.recoveries.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// The number of the latest recovery descriptor; 0 if there is none.
+    pub(super) fn timeline(&self) -> u64 {
+        self.recoveries
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .last()
+            .map_or(0, |(timeline, _)| *timeline)
+    }
+
+    pub(crate) fn chain(&self) -> (SignedDescriptor, Vec<Vec<u8>>) {
         (self.first.clone(), self.read().1.clone())
     }
 
@@ -88,6 +106,15 @@ impl Descriptors {
             let removed = known.0.nodes.iter().filter(|node| latest.node_key(node.id).is_none());
             let mut leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
             leaving.extend(removed.map(|node| (node.clone(), Instant::now())));
+            if latest.nonce != known.0.nonce {
+                let mut followed = Followed::new(Descriptor::clone(&known.0));
+                // The caller has verified them.
+                let _ = followed.follow(&self.cluster, &signed);
+                self.recoveries
+                    .write()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .extend(followed.recoveries);
+            }
             known.0 = Arc::new(latest);
             known.1.extend(signed);
         }

@@ -18,7 +18,6 @@ use crate::local::state_dir::{Stamp, open_lock};
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 
-pub(super) const FILE: &str = "log";
 /// A round checks at least this many answers, and one in [`SAMPLE_EVERY`].
 const SAMPLE_MIN: usize = 8;
 const SAMPLE_EVERY: usize = 100;

@@ -1,0 +1,183 @@
+//! What a destination contains, by the names of its files, and which of them have expired. Other files are left alone.
+//!
+//! ```text
+//! metadata/<set>/state-<last>
+//! metadata/<set>/changes-<after>-<last>              the Raft entries after one index, up to another
+//! chunks/<series>/<after>-<until>-<written>-<missing>  the chunks after one feed position, up to another
+//! ```
+//!
+//! A set is named by the time at which it began. A **series** of packs follows one history of the feed, and is named after the set
+//! with which it began.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use futures_util::TryStreamExt as _;
+use object_store::ObjectMeta;
+use object_store::path::Path;
+
+use crate::destination::Destination;
+use crate::error::{BackupError, storage};
+
+pub(crate) const SETS: &str = "metadata";
+pub(crate) const PACKS: &str = "chunks";
+
+/// A file that covers the positions above `after`, up to `until`.
+#[derive(Clone, Debug)]
+pub(crate) struct Span {
+    pub(crate) after: u64,
+    pub(crate) until: u64,
+    /// For a pack: when it was written, and how many of its chunks no node had.
+    pub(crate) written_ms: u64,
+    pub(crate) missing: u64,
+    pub(crate) file: ObjectMeta,
+}
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Set {
+    /// None where a removal was interrupted, or the file is lost.
+    pub(crate) state: Option<Span>,
+    pub(crate) changes: Vec<Span>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Catalog {
+    pub(crate) sets: BTreeMap<u64, Set>,
+    pub(crate) series: BTreeMap<u64, Vec<Span>>,
+}
+
+pub(crate) fn state_name(set: u64, last: u64) -> Path {
+    format!("{SETS}/{set:013}/state-{last:012}").into()
+}
+
+pub(crate) fn changes_name(set: u64, after: u64, last: u64) -> Path {
+    format!("{SETS}/{set:013}/changes-{after:012}-{last:012}").into()
+}
+
+pub(crate) fn pack_name(
+    series: u64,
+    (after, until): (u64, u64),
+    written_ms: u64,
+    missing: u64,
+) -> Path {
+    format!("{PACKS}/{series:013}/{after:012}-{until:012}-{written_ms:013}-{missing}").into()
+}
+
+/// The spans that continue from a position without a gap. Where they overlap, the newest and then the longest is taken.
+pub(crate) fn chain(spans: &[Span], mut at: u64) -> Vec<&Span> {
+    let mut sorted: Vec<&Span> = spans.iter().collect();
+    sorted.sort_by_key(|span| Reverse(span.after));
+    let (mut chain, mut open) = (Vec::new(), Vec::new());
+    loop {
+        open.extend(std::iter::from_fn(|| sorted.pop_if(|span| span.after <= at)));
+        open.retain(|span| span.until > at);
+        let Some(next) = open.iter().copied().max_by_key(|span| (span.written_ms, span.until))
+        else {
+            return chain;
+        };
+        at = next.until;
+        chain.push(next);
+    }
+}
+
+/// Up to which feed position a series has no gap.
+pub(crate) fn coverage(packs: &[Span]) -> u64 {
+    chain(packs, 0).last().map_or(0, |pack| pack.until)
+}
+
+impl Set {
+    /// The state and the changes that continue it.
+    pub(crate) fn files(&self) -> Vec<&Span> {
+        self.state
+            .iter()
+            .flat_map(|state| [state].into_iter().chain(chain(&self.changes, state.until)))
+            .collect()
+    }
+
+    /// Whether there are changes beyond those of [`Self::files`].
+    pub(crate) fn has_gap(&self) -> bool {
+        let end = self.files().last().map(|span| span.until);
+        self.changes.iter().any(|span| Some(span.until) > end)
+    }
+}
+
+impl Catalog {
+    pub(crate) async fn list(destination: &Destination) -> Result<Self, BackupError> {
+        let mut catalog = Self::default();
+        for prefix in [SETS, PACKS] {
+            let mut files = destination.store.list(Some(&prefix.into()));
+            while let Some(file) = files.try_next().await.map_err(storage("list"))? {
+                catalog.add(file);
+            }
+        }
+        Ok(catalog)
+    }
+
+    pub(crate) fn add(&mut self, file: ObjectMeta) -> Option<()> {
+        let name = file.location.to_string();
+        let [kind, id, name] = name.split('/').collect::<Vec<_>>()[..] else { return None };
+        let id: u64 = id.parse().ok()?;
+        let numbers =
+            |text: &str| text.split('-').map(|it| it.parse().ok()).collect::<Option<Vec<u64>>>();
+        let span = |after, until| Span { after, until, written_ms: 0, missing: 0, file };
+        match (kind, name.split_once('-')?) {
+            (SETS, ("state", last)) => {
+                let last = last.parse().ok()?;
+                self.sets.entry(id).or_default().state = Some(span(0, last));
+            }
+            (SETS, ("changes", range)) => {
+                let [after, last] = numbers(range)?[..] else { return None };
+                self.sets.entry(id).or_default().changes.push(span(after, last));
+            }
+            (PACKS, _) => {
+                let [after, until, written_ms, missing] = numbers(name)?[..] else { return None };
+                self.series.entry(id).or_default().push(Span {
+                    written_ms,
+                    missing,
+                    ..span(after, until)
+                });
+            }
+            _ => {}
+        }
+        Some(())
+    }
+
+    pub(crate) fn spans(&self) -> impl Iterator<Item = &Span> {
+        let sets = self.sets.values().flat_map(|set| set.state.iter().chain(&set.changes));
+        sets.chain(self.series.values().flatten())
+    }
+
+    /// Up to which feed position the chunks of a set's history are stored.
+    pub(crate) fn coverage_of(&self, set: u64) -> u64 {
+        self.series.range(..=set).next_back().map_or(0, |(_, packs)| coverage(packs))
+    }
+
+    /// The newest set that began before `since_ms`, which makes all earlier ones unnecessary.
+    pub(crate) fn oldest_needed(&self, since_ms: u64) -> Option<(u64, &Span)> {
+        self.sets.range(..=since_ms).rev().find_map(|(id, set)| Some((*id, set.state.as_ref()?)))
+    }
+
+    /// The packs that no set needs, because a complete replacement was stored before the oldest set began.
+    pub(crate) fn expired_packs(&self, feed: u64) -> Vec<&Span> {
+        let (Some((&oldest, _)), Some((_, current))) =
+            (self.sets.first_key_value(), self.series.last_key_value())
+        else {
+            return Vec::new();
+        };
+        let live = chain(current, 0);
+        let is_replaced = |old: &&Span| {
+            let by = live.get(live.partition_point(|it| it.until < old.until));
+            by.is_some_and(|by| {
+                by.after <= old.after
+                    && by.missing == 0
+                    && (old.written_ms + 1..=oldest).contains(&by.written_ms)
+            })
+        };
+        let mut expired: Vec<&Span> = current.iter().filter(is_replaced).collect();
+        let needed = self.series.range(..=oldest).next_back().map_or(0, |(id, _)| *id);
+        if coverage(current) >= feed && live.iter().all(|pack| pack.missing == 0) {
+            expired.extend(self.series.range(..needed).flat_map(|(_, packs)| packs));
+        }
+        expired
+    }
+}

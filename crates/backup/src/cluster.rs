@@ -1,0 +1,276 @@
+//! Calls to the metadata members, in the name of a backup process. No member is relied on alone while another answers: they take
+//! turns to send the metadata, and two of them list the chunks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+
+use bytes::Bytes;
+use coffer_login::{BackupSecret, Purpose};
+use coffer_model::backup::BackupPoint;
+use coffer_model::descriptor::Descriptor;
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::ClusterId;
+use coffer_proto::ask::RELAYS_HEADER;
+use coffer_proto::internal::backup_service_client::BackupServiceClient;
+use coffer_proto::v1::GetDescriptorRequest;
+use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::grpc::status::{cause_of, reason_of};
+use coffer_service::tls::LiveTls;
+use coffer_service::tls::process_id::ProcessId;
+use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Request, Status, Streaming};
+
+/// A member that hangs must not hold the backup up for longer than a round.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
+const NODE_TIMEOUT: Duration = Duration::from_secs(30);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
+const AVOID_FOR: Duration = Duration::from_secs(60);
+const CHANNELS_MAX: usize = 1024;
+
+/// What it takes to reach a cluster; all of it is in a member's configuration.
+pub struct Access {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The latest descriptor that is known without asking.
+    pub descriptor: Descriptor,
+    /// Members that are elsewhere than the descriptor says.
+    pub moved: Moved,
+    /// A restored member that the descriptor may not list.
+    pub restored_member: Option<String>,
+    /// The certificates.
+    pub tls: Arc<LiveTls>,
+    /// The URI in the own certificate.
+    pub process: ProcessId,
+    /// Authenticates calls and files.
+    pub secret: Arc<BackupSecret>,
+}
+
+/// The cluster of a backup.
+pub struct Cluster {
+    pub(crate) access: Access,
+    descriptor: Mutex<Descriptor>,
+    members: ChannelPool,
+    pub(crate) nodes: ChannelPool,
+    /// The place of the member that has last sent metadata.
+    last: AtomicUsize,
+    /// When calls to an address have failed.
+    failed: Mutex<BTreeMap<String, Instant>>,
+}
+
+/// The records that lead to a point.
+pub(crate) struct Metadata {
+    pub(crate) point: BackupPoint,
+    pub(crate) is_state: bool,
+    records: Streaming<pb::ReadMetadataResponse>,
+}
+
+pub(crate) fn now_ms() -> u64 {
+    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+pub(crate) fn invalid_answer(error: impl std::fmt::Display) -> Status {
+    Status::internal(format!("a server sent an invalid answer: {error}"))
+}
+
+fn is_refusal(status: &Status) -> bool {
+    matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition)
+}
+
+/// Whether a member has said that its log does not contain the point that was named.
+pub(crate) fn is_other_log(status: &Status) -> bool {
+    reason_of(status).is_some_and(|reason| reason.code == "OTHER_LOG")
+}
+
+async fn next_message(
+    records: &mut Streaming<pb::ReadMetadataResponse>,
+) -> Result<Option<pb::ReadMetadataResponse>, Status> {
+    let stalled = |_| Status::deadline_exceeded("the metadata member has stopped sending");
+    timeout(RECORD_TIMEOUT, records.message()).await.map_err(stalled)?
+}
+
+impl Metadata {
+    pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        Ok(next_message(&mut self.records).await?.map(|message| message.record))
+    }
+}
+
+impl Cluster {
+    /// Nothing is connected yet.
+    pub fn new(access: Access) -> Self {
+        let pool = |timeout| {
+            let options =
+                ChannelOptions { request_timeout: Some(timeout), ..ChannelOptions::standard() };
+            ChannelPool::new(&access.tls, options, CHANNELS_MAX)
+        };
+        let descriptor = Mutex::new(access.descriptor.clone());
+        Self {
+            descriptor,
+            members: pool(MEMBER_TIMEOUT),
+            nodes: pool(NODE_TIMEOUT),
+            last: AtomicUsize::new(0),
+            failed: Mutex::default(),
+            access,
+        }
+    }
+
+    fn descriptor(&self) -> Descriptor {
+        self.descriptor.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Asks one member after the other, from the place `first` on, until one answers. Returns its place too. Those that have
+    /// just failed come last.
+    async fn ask<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        first: usize,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<(usize, T), Status> {
+        let listed = self.descriptor().members.into_iter().map(|member| member.address);
+        let addresses: BTreeSet<String> =
+            listed.chain(self.access.restored_member.clone()).collect();
+        let mut order: Vec<_> = addresses
+            .iter()
+            .enumerate()
+            .cycle()
+            .skip(first % addresses.len())
+            .take(addresses.len())
+            .collect();
+        let failed = || self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed().retain(|_, at| at.elapsed() < AVOID_FOR);
+        order.sort_by_cached_key(|(_, address)| failed().contains_key(*address));
+        let mut failures = Vec::new();
+        for (at, address) in order {
+            let channel =
+                self.members.channel(self.access.moved.present(address), host_of(address));
+            match contained(call(channel.map_err(invalid_answer)?)).await {
+                Ok(answer) => return Ok((at, answer)),
+                Err(status) => {
+                    if !is_refusal(&status) {
+                        failed().insert(address.clone(), Instant::now());
+                    }
+                    failures.push(status);
+                }
+            }
+        }
+        // A member's own reason says more than a failure to connect.
+        let failure = failures.into_iter().max_by_key(|it| {
+            (is_refusal(it), reason_of(it).is_some(), it.code() == Code::Unimplemented)
+        });
+        Err(match failure.expect("a descriptor has a member") {
+            status if is_refusal(&status) => status,
+            status if status.code() == Code::Unimplemented => {
+                Status::unavailable("the metadata members do not support backups yet; upgrade them")
+            }
+            status => Status::unavailable(format!(
+                "no metadata member can serve the backup: {}",
+                cause_of(&status)
+            )),
+        })
+    }
+
+    /// Follows the descriptors, so that later members are found.
+    pub(crate) async fn refresh(&self) -> Result<(), Status> {
+        loop {
+            let known = self.descriptor();
+            let known_number = known.number;
+            let answer = self.ask(self.last.load(Ordering::Relaxed), |channel| async move {
+                let mut request = Request::new(GetDescriptorRequest { known_number });
+                // This process may have a gateway's certificate, and must not pass for a gateway of an earlier release.
+                request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
+                ClusterServiceClient::new(channel).get_descriptor(request).await
+            });
+            let successors = answer.await?.1.into_inner().successors;
+            let latest = known.follow(&self.access.cluster, successors).map_err(invalid_answer)?;
+            if latest.number == known_number {
+                return Ok(());
+            }
+            *self.descriptor.lock().unwrap_or_else(PoisonError::into_inner) = latest;
+        }
+    }
+
+    fn proof(&self) -> Option<pb::BackupProof> {
+        let clock_ms = now_ms();
+        let mac = self
+            .access
+            .secret
+            .mac(Purpose::Call, &encode(&(self.access.process.to_string(), clock_ms)));
+        Some(pb::BackupProof { clock_ms, mac: mac.to_vec().into() })
+    }
+
+    /// The entries after a point, or the whole state.
+    pub(crate) async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
+        let asked = self.ask(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
+            let request =
+                pb::ReadMetadataRequest { proof: self.proof(), after: point_bytes(after) };
+            let mut records = client(channel).read_metadata(request).await?.into_inner();
+            let first = next_message(&mut records).await?.unwrap_or_default();
+            let point = decode("backup point", &first.point).map_err(invalid_answer)?;
+            Ok(Metadata { point, is_state: first.is_state, records })
+        });
+        let (at, metadata) = asked.await?;
+        self.last.store(at, Ordering::Relaxed);
+        Ok(metadata)
+    }
+
+    /// The first chunks in a range of the feed, if the log contains `point`.
+    pub(crate) async fn chunks(
+        &self,
+        point: Option<BackupPoint>,
+        after: u64,
+        until: u64,
+    ) -> Result<pb::ListChunksResponse, Status> {
+        let call = |channel| async move {
+            let request = pb::ListChunksRequest {
+                proof: self.proof(),
+                point: point_bytes(point),
+                after,
+                until,
+            };
+            let list = client(channel).list_chunks(request).await?.into_inner();
+            let positions =
+                [after].into_iter().chain(list.chunks.iter().map(|chunk| chunk.position));
+            let is_within = list.next <= until
+                && list.chunks.last().is_none_or(|last| last.position <= list.next);
+            let is_valid = positions.is_sorted_by(|a, b| a < b)
+                && is_within
+                && (list.next > after || after >= until);
+            is_valid.then_some(list).ok_or_else(|| invalid_answer("chunks out of order"))
+        };
+        let (at, first) = self.ask(self.last.load(Ordering::Relaxed), call).await?;
+        if after >= until {
+            return Ok(first);
+        }
+        united(first, self.ask(at + 1, call).await?.1)
+    }
+}
+
+/// Every chunk that either list has, as far as both reach.
+pub(crate) fn united(
+    mut list: pb::ListChunksResponse,
+    other: pb::ListChunksResponse,
+) -> Result<pb::ListChunksResponse, Status> {
+    list.next = list.next.min(other.next);
+    list.chunks.extend(other.chunks);
+    list.chunks.retain(|chunk| chunk.position <= list.next);
+    list.chunks.sort_by_key(|chunk| chunk.position);
+    list.chunks.dedup();
+    let is_consistent = list.chunks.is_sorted_by(|a, b| a.position < b.position);
+    is_consistent
+        .then_some(list)
+        .ok_or_else(|| invalid_answer("two members list different chunks at one position"))
+}
+
+fn point_bytes(point: Option<BackupPoint>) -> Bytes {
+    point.map(|point| encode(&point).into()).unwrap_or_default()
+}
+
+fn client(channel: Channel) -> BackupServiceClient<Channel> {
+    BackupServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+}

@@ -1,0 +1,194 @@
+//! Writes the chunks. The feed lists them in order of commit, so the packs of a series continue from one position. A pack is never
+//! read to be rewritten: its range is copied from the cluster again, without what has been purged since.
+
+use bytes::Bytes;
+use coffer_model::backup::BackupPoint;
+
+use crate::catalog::{Catalog, Span, chain, coverage, pack_name};
+use crate::cluster::{Cluster, is_other_log, now_ms};
+use crate::error::BackupError;
+use crate::file::{Author, Content, Reader};
+use crate::nodes::{BATCH, Nodes, id_of};
+use crate::sets::Tip;
+
+/// A pack is closed at this size. It is collected in memory.
+const PACK_BYTES: u64 = 32 << 20;
+/// `--follow` writes small packs. This many in a row are merged.
+const MERGED_MIN: usize = 32;
+/// A smaller pack is not worth rewriting for its purged chunks.
+const SPARSE_BYTES_MIN: u64 = 1 << 20;
+
+pub(crate) struct Packs<'a> {
+    cluster: &'a Cluster,
+    author: &'a Author,
+    /// The series, and the position up to which it is stored; none until it has been checked against the cluster's log.
+    end: Option<(u64, u64)>,
+    /// The set during which that was checked.
+    checked_in: u64,
+    /// The chunks and bytes that were written.
+    pub(crate) copied: (u64, u64),
+    /// The chunks in the series that no node had.
+    pub(crate) missing: u64,
+}
+
+/// A range of the feed, fetched.
+struct Fetched {
+    until: u64,
+    chunks: Vec<Bytes>,
+    missing: u64,
+}
+
+impl<'a> Packs<'a> {
+    pub(crate) const fn new(cluster: &'a Cluster, author: &'a Author) -> Self {
+        Self { cluster, author, end: None, checked_in: 0, copied: (0, 0), missing: 0 }
+    }
+
+    /// Stores the chunks of the metadata up to `tip`.
+    pub(crate) async fn catch_up(&mut self, tip: &Tip) -> Result<(), BackupError> {
+        // Another history always starts a new set.
+        let (series, mut after) = match self.end.filter(|_| self.checked_in == tip.set) {
+            Some(end) => end,
+            None => self.find_end(tip).await?,
+        };
+        (self.end, self.checked_in) = (Some((series, after)), tip.set);
+        while after < tip.point.feed {
+            let fetched = self.fetch(tip.point, after, tip.point.feed, PACK_BYTES).await?;
+            self.write(series, after, &fetched, tip.point).await?;
+            (after, self.missing) = (fetched.until, self.missing + fetched.missing);
+            self.end = Some((series, after));
+        }
+        Ok(())
+    }
+
+    /// Continues the newest series if the cluster's history and the keys are still its own, and otherwise starts one.
+    async fn find_end(&mut self, tip: &Tip) -> Result<(u64, u64), BackupError> {
+        let catalog = Catalog::list(&self.author.destination).await?;
+        self.missing = 0;
+        let Some((&series, packs)) = catalog.series.last_key_value() else {
+            return Ok((tip.set, 0));
+        };
+        let newest = packs.iter().max_by_key(|pack| pack.written_ms).expect("a series has a pack");
+        let header =
+            Reader::header(&self.author.destination, &newest.file, Some(&self.author.secret))
+                .await?;
+        let is_same = match self.cluster.chunks(Some(header.point), 0, 0).await {
+            Err(status) if is_other_log(&status) && series < tip.set => false,
+            answer => answer
+                .map(|_| header.has_recipients(&self.author.recipients) || series >= tip.set)?,
+        };
+        if !is_same {
+            tracing::warn!(
+                "the cluster's history or the backup keys have changed; copying all chunks again"
+            );
+            return Ok((tip.set, 0));
+        }
+        self.missing = chain(packs, 0).iter().map(|pack| pack.missing).sum();
+        Ok((series, coverage(packs)))
+    }
+
+    /// Fetches chunks from a position on, until there are `bytes_max` of them or the range ends.
+    async fn fetch(
+        &self,
+        point: BackupPoint,
+        after: u64,
+        until: u64,
+        bytes_max: u64,
+    ) -> Result<Fetched, BackupError> {
+        let (mut fetched, mut bytes) =
+            (Fetched { until: after, chunks: Vec::new(), missing: 0 }, 0);
+        while fetched.until < until {
+            let list = self.cluster.chunks(Some(point), fetched.until, until).await?;
+            let mut nodes = Nodes::of(self.cluster, &list)?;
+            for batch in list.chunks.chunks(BATCH) {
+                if bytes >= bytes_max {
+                    return Ok(fetched);
+                }
+                let ids = batch.iter().map(id_of).collect::<Result<Vec<_>, _>>()?;
+                let found = nodes.fetch(&ids).await?;
+                fetched.missing += ids.iter().filter(|id| !found.contains_key(id)).count() as u64;
+                bytes += found.values().map(|chunk| chunk.len() as u64).sum::<u64>();
+                fetched.chunks.extend(found.into_values());
+                fetched.until = batch.last().map_or(fetched.until, |last| last.position);
+            }
+            fetched.until = list.next;
+        }
+        Ok(fetched)
+    }
+
+    async fn write(
+        &mut self,
+        series: u64,
+        after: u64,
+        fetched: &Fetched,
+        point: BackupPoint,
+    ) -> Result<(), BackupError> {
+        if fetched.missing > 0 {
+            tracing::warn!(
+                chunks = fetched.missing,
+                "no storage node has some chunks; the backup lacks them"
+            );
+        }
+        let name = pack_name(series, (after, fetched.until), now_ms(), fetched.missing);
+        let written = self.author.write(&name, (Content::Chunks, point), async |writer| {
+            for chunk in &fetched.chunks {
+                writer.record(chunk).await?;
+            }
+            Ok(())
+        });
+        self.copied = (self.copied.0 + fetched.chunks.len() as u64, self.copied.1 + written.await?);
+        Ok(())
+    }
+
+    /// Retries missing chunks, and removes expired packs. With `repack`, also rewrites packs that are small or mostly purged.
+    pub(crate) async fn maintain(&mut self, tip: &Tip, repack: bool) -> Result<(), BackupError> {
+        let catalog = Catalog::list(&self.author.destination).await?;
+        let Some((series, _)) = self.end else { return Ok(()) };
+        // Packs of another history may be the only copies until this one has its own.
+        let Some(packs) = catalog.series.get(&series) else { return Ok(()) };
+        for pack in catalog.expired_packs(tip.point.feed) {
+            self.author.destination.remove(&pack.file.location).await?;
+        }
+        let live = chain(packs, 0);
+        let mut rest = &live[..];
+        while let Some(first) = rest.first() {
+            let small = small_run(rest);
+            let group;
+            (group, rest) = rest.split_at(if repack && small >= MERGED_MIN { small } else { 1 });
+            let (after, until) = (first.after, group[group.len() - 1].until);
+            let missing: u64 = group.iter().map(|pack| pack.missing).sum();
+            let is_due = group.len() > 1 || repack && self.is_sparse(tip.point, first).await?;
+            if !is_due && missing == 0 {
+                continue;
+            }
+            let fetched = self.fetch(tip.point, after, until, 2 * PACK_BYTES).await?;
+            if fetched.until == until
+                && (fetched.missing < missing || is_due && fetched.missing == 0)
+            {
+                self.write(series, after, &fetched, tip.point).await?;
+                self.missing = self.missing.saturating_sub(missing - fetched.missing);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether more than half of a pack has been purged.
+    async fn is_sparse(&self, point: BackupPoint, pack: &Span) -> Result<bool, BackupError> {
+        let (mut after, mut bytes) = (pack.after, 0);
+        while pack.file.size >= SPARSE_BYTES_MIN && after < pack.until {
+            let list = self.cluster.chunks(Some(point), after, pack.until).await?;
+            bytes += list.chunks.iter().map(|chunk| u64::from(chunk.length)).sum::<u64>();
+            after = list.next;
+        }
+        Ok(pack.file.size >= SPARSE_BYTES_MIN && bytes < pack.file.size / 2)
+    }
+}
+
+/// How many packs at the start fit into one.
+fn small_run(packs: &[&Span]) -> usize {
+    let mut bytes = 0;
+    let fits = |pack: &&&Span| {
+        bytes += pack.file.size;
+        bytes <= PACK_BYTES
+    };
+    packs.iter().take_while(fits).count()
+}

@@ -1,0 +1,219 @@
+//! `coffer member accept`: administrators sign that the cluster continues from a restored member.
+
+use std::io::IsTerminal as _;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, bail, ensure};
+use coffer_client::ClientError;
+use coffer_model::descriptor::{Member, StorageNode};
+use coffer_model::layout::REPLICAS_DURABLE;
+use coffer_model::recovery::{Recovery, restore_code};
+use coffer_proto::v1::{GetStatusResponse, RestoredMember};
+use serde_json::json;
+
+use crate::command::admin::nodes::WaitArgs;
+use crate::command::admin::{AdminArgs, Operator, public_key_of};
+use crate::provision::machines::record::Record;
+use crate::ui::args::Global;
+use crate::ui::output::{self, log_time_text, time_text};
+
+/// Waiting nodes announce themselves at least every 15 s, and a restored member starts Raft in less.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+const POLL_EVERY: Duration = Duration::from_millis(250);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct AcceptArgs {
+    /// The code that `coffer member restore` printed
+    code: String,
+    /// Remove the storage nodes that are not running, and add those that are waiting
+    #[arg(long)]
+    replace_nodes: bool,
+    /// Do not ask before replacing storage nodes
+    #[arg(short, long, requires = "replace_nodes")]
+    yes: bool,
+    #[command(flatten)]
+    admin: AdminArgs,
+}
+
+pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
+    let mut operator = Operator::new(global, args.admin).await?;
+    let (status, restored) = operator.wait_for_restored(args.replace_nodes).await?;
+    let member = Member {
+        id: restored.id.parse()?,
+        key: public_key_of(&restored.public_key)?,
+        address: restored.address,
+    };
+    let nonce = <[u8; 16]>::try_from(&restored.nonce[..]).ok();
+    let recovery = nonce
+        .as_ref()
+        .and_then(Recovery::of_nonce)
+        .context("the restored member sent an invalid nonce")?;
+    let digits = |code: &str| code.to_lowercase().replace(|it: char| !it.is_alphanumeric(), "");
+    if digits(&restore_code(&operator.cluster.cluster(), &member, &recovery)) != digits(&args.code)
+    {
+        let what = format!(
+            "the code is not that of the restored member at {}; copy the latest one from its log",
+            member.address
+        );
+        return Err(ClientError::Invalid { what }.into());
+    }
+    ensure!(
+        operator
+            .cluster
+            .layouts_are_signed_by(&operator.cluster.descriptor().administrators)
+            .await?,
+        "the restored layout was signed by an administrator who has since been removed. Add that key with `coffer admin add`, \
+         accept, run `coffer layout apply --re-sign --wait`, and remove the key again"
+    );
+    operator.told(&format!(
+        "the restored state is revision {} of {}",
+        recovery.common,
+        log_time_text(recovery.time_ms())
+    ));
+    if restored.latest_revision_seen > recovery.common {
+        operator.told(&format!(
+            "storage nodes have seen revision {}; the changes in between are lost",
+            restored.latest_revision_seen
+        ));
+    }
+    let nodes = if args.replace_nodes { Some(operator.running_nodes(&status)?) } else { None };
+    if nodes.is_some() && !args.yes {
+        // Which nodes are running is a gateway's word.
+        ensure!(
+            std::io::stdin().is_terminal(),
+            "nothing was signed; compare the nodes above with your own, and pass --yes"
+        );
+        ensure!(output::asked("Change the storage nodes as listed?")?, "nothing was signed");
+    }
+    operator.told(&format!(
+        "purging will be suspended; the retention period is {} now",
+        time_text(status.retention_ms)
+    ));
+    operator
+        .change(|next| {
+            (next.nonce, next.members) = (recovery.nonce(), vec![member]);
+            next.nodes = nodes.unwrap_or_else(|| next.nodes.clone());
+        })
+        .await?;
+    let timeline = operator.cluster.descriptor().number;
+    let has_leader = |status: &GetStatusResponse| status.members.iter().any(|member| member.leader);
+    ensure!(
+        has_leader(&operator.wait_until(has_leader).await?),
+        "the recovery is signed, but the member does not serve yet; see its log"
+    );
+    if args.replace_nodes {
+        for node in operator.cluster.descriptor().nodes.clone() {
+            operator.wait_for_report(node.id).await?;
+        }
+    }
+    // Nodes may also have been removed after the restored state.
+    let (layout, descriptor) =
+        (operator.cluster.layouts().await?.current, operator.cluster.descriptor());
+    if args.replace_nodes
+        || layout.holders_all().iter().any(|node| descriptor.node_key(*node).is_none())
+    {
+        operator.apply_layout(&WaitArgs { wait: false }, false).await?;
+    }
+    if global.json {
+        output::json(
+            &json!({ "timeline": timeline, "revision": recovery.common, "time_ms": recovery.time_ms(), "retention_ms": status.retention_ms }),
+        );
+    }
+    operator.told("the recovery is accepted, and users must log in again. Next:");
+    if args.replace_nodes {
+        operator
+            .told("  coffer backup restore-chunks    copies the chunks to the new storage nodes");
+    }
+    operator.told("  coffer member add               twice, for a group of three");
+    operator.told("  coffer cluster set retention    resumes purging, once no data is missed");
+    Ok(())
+}
+
+impl Operator<'_> {
+    /// The first status that `is_done`, or the last one after [`WAIT_MAX`].
+    async fn wait_until(
+        &self,
+        is_done: impl Fn(&GetStatusResponse) -> bool,
+    ) -> Result<GetStatusResponse> {
+        let began = Instant::now();
+        loop {
+            match self.cluster.status().await {
+                Ok(status) if is_done(&status) => return Ok(status),
+                Err(error) if !error.is_temporary() => return Err(error.into()),
+                last if began.elapsed() > WAIT_MAX => return Ok(last?),
+                _ => tokio::time::sleep(POLL_EVERY).await,
+            }
+        }
+    }
+
+    /// Waits until the restored member has every descriptor that this machine or a storage node knows.
+    async fn wait_for_restored(
+        &mut self,
+        with_new_nodes: bool,
+    ) -> Result<(GetStatusResponse, RestoredMember)> {
+        let first = self.cluster.status().await?;
+        if first.restored_member.is_none() {
+            bail!(
+                "no restored member is waiting: the cluster has a running metadata group. See `coffer status`"
+            );
+        }
+        self.cluster.exchange_descriptors(first.descriptor_number).await?;
+        self.told("waiting for the storage nodes to report");
+        let is_ready = |status: &GetStatusResponse| {
+            let lacking =
+                status.nodes.iter().filter(|node| with_new_nodes && !node.reachable).count();
+            status.restored_member.as_ref().is_none_or(|it| it.is_ready)
+                && status.waiting_nodes.len() >= lacking
+        };
+        let mut status = self.wait_until(is_ready).await?;
+        self.cluster.exchange_descriptors(status.descriptor_number).await?;
+        let restored = status
+            .restored_member
+            .take()
+            .context("the restored member has stopped waiting; see `coffer status`")?;
+        Ok((status, restored))
+    }
+
+    /// The nodes that have reported, and those that wait.
+    fn running_nodes(&self, status: &GetStatusResponse) -> Result<Vec<StorageNode>> {
+        let has_reported = |node: &StorageNode| {
+            status.nodes.iter().any(|it| it.reachable && it.id == node.id.to_string())
+        };
+        let (mut nodes, lost): (Vec<_>, Vec<_>) =
+            self.cluster.descriptor().nodes.iter().cloned().partition(has_reported);
+        let record = self.machines.as_deref().map(Record::load).transpose()?;
+        for waiting in &status.waiting_nodes {
+            let machine = record.iter().flat_map(|record| &record.added).find(|(_, it)| {
+                (&it.node.id, &it.node.public_key) == (&waiting.id, &waiting.public_key)
+            });
+            // With a cluster directory, a server's word is not needed.
+            if record.is_some() && machine.is_none() {
+                self.told(&format!(
+                    "ignoring {}, which is not from `coffer cluster add-machine`",
+                    waiting.address
+                ));
+                continue;
+            }
+            let zone = machine.map_or(&waiting.zone, |(name, _)| name).clone();
+            let node = StorageNode {
+                id: waiting.id.parse()?,
+                key: public_key_of(&waiting.public_key)?,
+                zone,
+                weight: 1,
+            };
+            self.told(&format!(
+                "adding storage node {} at {} with the public key {}",
+                node.id, waiting.address, node.key
+            ));
+            nodes.push(node);
+        }
+        ensure!(
+            nodes.len() >= REPLICAS_DURABLE,
+            "fewer than {REPLICAS_DURABLE} storage nodes are running; see `coffer node list`"
+        );
+        lost.iter().for_each(|node| {
+            self.told(&format!("removing storage node {}, which has not reported", node.id))
+        });
+        Ok(nodes)
+    }
+}

@@ -1,0 +1,121 @@
+//! After a recovery: which of this machine's changes are lost. Before one: the descriptors that a restored member lacks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use coffer_crypto::local::LocalKey;
+use coffer_model::descriptor::{Descriptor, SignedDescriptor};
+use coffer_model::encoding::decode;
+use coffer_model::id::InodeId;
+use coffer_model::recovery::Recovery;
+use coffer_proto::v1 as pb;
+
+use super::Administration;
+use crate::local::changes::ChangeLog;
+use crate::local::timeline;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// The latest recovery, and what this machine has lost in any.
+#[derive(Clone, Debug)]
+pub struct Losses {
+    /// The number of the recovery's descriptor.
+    pub timeline: u64,
+    /// What that descriptor says.
+    pub recovery: Recovery,
+    /// The lost changes, oldest first.
+    pub changes: Vec<LostChange>,
+    /// False if more may be lost than this machine has a record of.
+    pub is_complete: bool,
+}
+
+/// A change that the cluster acknowledged and does not have any more.
+#[derive(Clone, Debug)]
+pub struct LostChange {
+    /// The action, as in the audit log.
+    pub action: String,
+    /// The file or directory.
+    pub inode: InodeId,
+    /// Its path in the restored state, or the one that a lost change gave it.
+    pub path: Option<String>,
+    /// The directory in which this change gave it a name.
+    pub directory: Option<String>,
+    /// That name. A mount does not record it.
+    pub name: Option<String>,
+}
+
+impl Session {
+    /// From now on, changes are recorded by inode ID only.
+    pub fn record_no_names(&self) {
+        self.connection().members.changes.iter().for_each(ChangeLog::omit_names);
+    }
+
+    /// The cluster's latest recovery, with its timeline.
+    pub fn recovery(&self) -> Option<(u64, Recovery)> {
+        self.connection().descriptors().recoveries().pop()
+    }
+
+    /// What this machine has lost; none if the cluster was never recovered.
+    pub async fn losses(&self) -> Result<Option<Losses>, ClientError> {
+        let connection = self.connection();
+        let recoveries = connection.descriptors().recoveries();
+        let Some(&(timeline, recovery)) = recoveries.last() else { return Ok(None) };
+        let (mut lost, mut is_complete) = (Vec::new(), true);
+        if let Some((log, user_dir)) =
+            connection.members.changes.as_ref().zip(connection.members.user_dir())
+        {
+            let former: Vec<LocalKey> = connection.former_hpke.iter().map(LocalKey::of).collect();
+            for (dir, common) in timeline::earlier(user_dir, &recoveries).into_iter().rev() {
+                let recorded = log.read(&dir, &former)?;
+                let reaches_back =
+                    recorded.changes.first().is_some_and(|first| first.revision <= common);
+                is_complete &= !recorded.has_gaps && (reaches_back || !recorded.is_rotated);
+                lost.extend(recorded.changes.into_iter().filter(|change| change.revision > common));
+            }
+        }
+        let created: BTreeSet<InodeId> =
+            lost.iter().filter(|it| it.verb == "create").map(|it| it.inode).collect();
+        let named = lost.iter().flat_map(|it| {
+            [it.inode].into_iter().chain(it.linked.as_ref().map(|(directory, _)| *directory))
+        });
+        let paths =
+            self.paths_of(&named.filter(|inode| !created.contains(inode)).collect()).await?;
+        let mut paths: BTreeMap<InodeId, String> =
+            paths.into_iter().map(|(inode, path)| (inode, path.to_string())).collect();
+        let changes = lost.into_iter().map(|change| {
+            let (directory, name) = change
+                .linked
+                .map_or((None, None), |(directory, name)| (paths.get(&directory).cloned(), name));
+            if let Some((directory, name)) =
+                directory.as_ref().zip(name.as_ref()).filter(|_| created.contains(&change.inode))
+            {
+                paths.entry(change.inode).or_insert_with(|| format!("{directory}/{name}"));
+            }
+            LostChange {
+                action: change.verb,
+                inode: change.inode,
+                path: paths.get(&change.inode).cloned(),
+                directory,
+                name,
+            }
+        });
+        Ok(Some(Losses { timeline, recovery, changes: changes.collect(), is_complete }))
+    }
+}
+
+impl Administration {
+    /// Gives a restored member the descriptors after `known_number` that this machine knows, and adopts later ones from it.
+    pub async fn exchange_descriptors(&mut self, known_number: u64) -> Result<(), ClientError> {
+        for signed in &self.successors {
+            let descriptor: SignedDescriptor = decode("cluster descriptor", signed)?;
+            if decode::<Descriptor>("cluster descriptor", &descriptor.bytes)?.number > known_number
+            {
+                let request = pb::ChangeDescriptorRequest { descriptor: signed.clone().into() };
+                self.transport
+                    .change_descriptor(request)
+                    .await
+                    .map_err(|status| ClientError::of_status(&status))?;
+            }
+        }
+        self.follow().await
+    }
+}

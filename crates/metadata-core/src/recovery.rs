@@ -1,0 +1,78 @@
+//! What a recovery changes in the state. It is not a command: the restored member does it once, alone, and every other member
+//! receives the result in a snapshot. So no replica computes anything new, and the core version stays.
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use coffer_model::encoding::encode;
+use coffer_model::id::PrincipalId;
+use coffer_model::recovery::{RETENTION_SUSPENDED_MS, Recovery};
+
+use crate::access::group;
+use crate::query::{is_suspended, policy, revision};
+use crate::state::{Suspension, after_prefix, load, meta, parse};
+use crate::tables::{Overlay, Table, TableError, Tables};
+
+/// Each timeline has its own range of order numbers, so that no order of a lost one can be replayed.
+const ORDERS_PER_TIMELINE: u64 = 1 << 32;
+const ROWS_AT_ONCE: usize = 4096;
+
+/// The latest recovery.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Recovered {
+    /// The number of its descriptor.
+    pub timeline: u64,
+    /// The size of the log with that descriptor.
+    pub revision: u64,
+    /// What the descriptor says.
+    pub recovery: Recovery,
+}
+
+/// The latest recovery, if there was one.
+pub fn recovered(tables: &impl Tables) -> Result<Option<Recovered>, TableError> {
+    load(tables, Table::Meta, meta::RECOVERY)
+}
+
+/// The number of the latest recovery descriptor; 0 if there is none.
+pub fn timeline(tables: &impl Tables) -> Result<u64, TableError> {
+    Ok(recovered(tables)?.map_or(0, |it| it.timeline))
+}
+
+/// Whether administrators have yet to set a retention period after a recovery.
+pub fn is_purging_suspended(tables: &impl Tables) -> Result<bool, TableError> {
+    Ok(policy(tables)?.retention_ms == RETENTION_SUSPENDED_MS && recovered(tables)?.is_some())
+}
+
+/// Starts the timeline of a recovery descriptor that has just been applied.
+pub fn begin_timeline<T: Tables>(
+    tables: &mut Overlay<T>,
+    timeline: u64,
+    recovery: Recovery,
+) -> Result<(), TableError> {
+    let revision = revision(tables)?;
+    tables.put(Table::Meta, meta::RECOVERY, encode(&Recovered { timeline, revision, recovery }));
+    tables.put(Table::Meta, meta::RETENTION, encode(&RETENTION_SUSPENDED_MS));
+    let order_number =
+        policy(tables)?.order_number.max(timeline.saturating_mul(ORDERS_PER_TIMELINE));
+    tables.put(Table::Meta, meta::ORDER_NUMBER, encode(&order_number));
+    // Nodes may hold less than they had proven.
+    for (node, _) in tables.scan(Table::Proofs, &[], &[u8::MAX; 17], usize::MAX)? {
+        tables.delete(Table::Proofs, &node);
+    }
+    end_sessions(tables, revision)
+}
+
+/// Ends every session, because some of them may have been revoked in the lost timeline.
+fn end_sessions<T: Tables>(tables: &mut Overlay<T>, at: u64) -> Result<(), TableError> {
+    let mut from = Vec::new();
+    loop {
+        let rows = tables.scan(Table::Principals, &from, &[u8::MAX; 17], ROWS_AT_ONCE)?;
+        let Some((last, _)) = rows.last() else { return Ok(()) };
+        from = after_prefix(last);
+        for (key, _) in rows {
+            let principal: PrincipalId = parse(Table::Principals, &key)?;
+            if group(tables, &principal)?.is_none() {
+                let is_suspended = is_suspended(tables, &principal)?;
+                tables.put(Table::Suspended, &key, encode(&Suspension { is_suspended, at }));
+            }
+        }
+    }
+}

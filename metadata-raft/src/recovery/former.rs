@@ -1,0 +1,150 @@
+//! Brings a recovery to the members of the old group, which then exit. They could otherwise form a majority and continue the lost
+//! timeline. Their addresses have other members by now, so these calls accept any certificate for the address.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use coffer_metadata_core::{TableError, query, recovery};
+use coffer_model::descriptor::{Descriptor, SignedDescriptor};
+use coffer_model::encoding::decode;
+use coffer_model::recovery::Recovery;
+use coffer_proto::internal::GreetRequest;
+use coffer_proto::internal::member_service_client::MemberServiceClient;
+use coffer_proto::v1::GetDescriptorRequest;
+use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
+use coffer_service::grpc::call::contained;
+use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
+use coffer_service::grpc::moved::Moved;
+use coffer_service::tls::LiveTls;
+use futures_util::future::join_all;
+use tokio_util::sync::CancellationToken;
+
+use crate::context::MemberContext;
+use crate::raft::read_index::Reads;
+use crate::storage::store::View;
+use crate::threads::blocking;
+
+const LOOK_EVERY: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
+const CHANNELS_MAX: usize = 32;
+/// An old member is told this many descriptors before the recovery, in case it was behind.
+const TOLD_BEFORE: u64 = 32;
+
+pub(super) fn channels(tls: &Arc<LiveTls>) -> ChannelPool {
+    let options =
+        ChannelOptions { request_timeout: Some(CALL_TIMEOUT), ..ChannelOptions::standard() };
+    ChannelPool::new(tls, options, CHANNELS_MAX)
+}
+
+/// The descriptors after `known_number`, from whichever member is at an address.
+pub(super) async fn descriptors_at(
+    channels: &ChannelPool,
+    moved: &Moved,
+    address: &str,
+    known_number: u64,
+) -> Option<Vec<Bytes>> {
+    let mut member =
+        ClusterServiceClient::new(channels.channel(moved.present(address), host_of(address)).ok()?);
+    Some(
+        contained(member.get_descriptor(GetDescriptorRequest { known_number }))
+            .await
+            .ok()?
+            .into_inner()
+            .successors,
+    )
+}
+
+pub(crate) struct FormerMembers {
+    context: MemberContext,
+    reads: Reads,
+    channels: ChannelPool,
+    moved: Moved,
+}
+
+impl FormerMembers {
+    pub(crate) fn new(
+        context: MemberContext,
+        reads: Reads,
+        tls: &Arc<LiveTls>,
+        moved: Moved,
+    ) -> Self {
+        Self { context, reads, channels: channels(tls), moved }
+    }
+
+    pub(crate) async fn watch(self, stop: CancellationToken) {
+        let watching = async {
+            loop {
+                self.ask().await;
+                if self.context.leadership.is_mine() {
+                    self.tell().await;
+                }
+                tokio::time::sleep(LOOK_EVERY).await;
+            }
+        };
+        stop.run_until_cancelled(watching).await;
+    }
+
+    /// Looks for a recovery at the addresses of members that do not answer as themselves.
+    async fn ask(&self) {
+        let (known, cluster) = (self.context.group.descriptor(), self.context.cluster());
+        let mut absent = self.context.group.others();
+        absent.retain(|member| {
+            !self.context.channels.votes(member.id) || self.context.channels.is_unreached(member.id)
+        });
+        let asked = absent
+            .iter()
+            .map(|it| descriptors_at(&self.channels, &self.moved, &it.address, known.number));
+        for successors in join_all(asked).await.into_iter().flatten() {
+            let latest = Descriptor::clone(&known).follow(&cluster, &successors);
+            if latest.is_ok_and(|latest| Recovery::between(&known, &latest).is_some()) {
+                self.context.follow(&successors);
+            }
+        }
+    }
+
+    /// Sends the recovery to the old group's addresses, until administrators have let purges resume.
+    async fn tell(&self) {
+        let (view, first) = (self.reads.local(), self.context.group.records.first.clone());
+        let Ok(Ok(Some((old, successors)))) = blocking(move || old_group(&view, first)).await
+        else {
+            return;
+        };
+        let current = self.context.group.descriptor();
+        let gone = old
+            .members
+            .iter()
+            .filter(|old| current.members.iter().all(|it| it.address != old.address));
+        let told = gone.map(async |member| {
+            let channel = self
+                .channels
+                .channel(self.moved.present(&member.address), host_of(&member.address))
+                .ok()?;
+            let request =
+                GreetRequest { successors: successors.clone(), ..GreetRequest::default() };
+            contained(MemberServiceClient::new(channel).greet(request)).await.ok()
+        });
+        join_all(told).await;
+    }
+}
+
+/// The descriptor before the latest recovery, and the signed descriptors around that.
+fn old_group(
+    view: &View,
+    first: Descriptor,
+) -> Result<Option<(Descriptor, Vec<Bytes>)>, TableError> {
+    if !recovery::is_purging_suspended(view)? {
+        return Ok(None);
+    }
+    let timeline = recovery::timeline(view)?;
+    let successors = query::successors(view, timeline.saturating_sub(TOLD_BEFORE))?;
+    let mut decoded = successors.iter().filter_map(|signed| {
+        decode::<Descriptor>(
+            "descriptor",
+            &decode::<SignedDescriptor>("descriptor", signed).ok()?.bytes,
+        )
+        .ok()
+    });
+    let old = decoded.find(|descriptor| descriptor.number + 1 == timeline).unwrap_or(first);
+    Ok(Some((old, successors.into_iter().map(Bytes::from).collect())))
+}

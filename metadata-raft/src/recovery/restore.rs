@@ -1,0 +1,436 @@
+//! Builds a store from the records of a backup, or marks the store on a volume as restored. A backup is replayed beside the
+//! volume's store, which appears by a rename only if everything was valid.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use borsh::{BorshDeserialize, BorshSerialize};
+use coffer_metadata_core::state::load;
+use coffer_metadata_core::{Command, Table, TableError, query};
+use coffer_model::backup::BackupPoint;
+use coffer_model::descriptor::{Descriptor, Member};
+use coffer_model::encoding::{Malformed, decode, encode};
+use coffer_model::id::{ClusterId, MemberId};
+use coffer_model::log::{LogBody, LogEntry, SystemOp};
+use coffer_model::recovery::{Recovery, restore_code};
+use coffer_model::signing::Signer as _;
+use coffer_model::time::LogTime;
+use coffer_service::files::{PRIVATE_FILE, create_private_dir, sync_directory, write_atomically};
+use coffer_service::tls::identity::{IdentityError, ProcessIdentity};
+use openraft::EntryPayload;
+use rocksdb::WriteBatch;
+use tokio::sync::Semaphore;
+
+use crate::cluster::group::{GroupError, ROLE, Records, latest_descriptor, member_id};
+use crate::config::Config;
+use crate::storage::codec::{decode_entry, decode_log_id};
+use crate::storage::machine::replay;
+use crate::storage::point::point_of;
+use crate::storage::snapshot::{Header, PIECE_BYTES, Receiving, SnapshotError};
+use crate::storage::store::{Meta, Store, StoreError, Sync, View};
+use crate::storage::types::Entry;
+
+/// Why a restore failed. The volume's store is unchanged.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    /// The volume cannot be used.
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    /// The configured records cannot be used.
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    /// The store failed.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// A file cannot be written.
+    #[error("cannot write {}", path.display())]
+    Write {
+        /// The file or directory.
+        path: PathBuf,
+        /// What the system said.
+        #[source]
+        source: io::Error,
+    },
+    /// The records do not lead to the state that the backup describes.
+    #[error("the backup cannot be restored: {0}")]
+    Invalid(String),
+    /// The backup is of another cluster than the configuration.
+    #[error(
+        "the backup is of cluster {found}, but this member is configured for cluster {expected}"
+    )]
+    Foreign {
+        /// The configured cluster.
+        expected: ClusterId,
+        /// The backup's.
+        found: ClusterId,
+    },
+    /// A backup is restored only under a new identity, or the old volume could return and win an election.
+    #[error("the volume {} is or was a member's; restore the backup to a new, empty volume", .0.display())]
+    NotEmpty(PathBuf),
+    /// There is nothing to continue from.
+    #[error("the volume {} holds no metadata; to restore a backup, pass --from", .0.display())]
+    Empty(PathBuf),
+    /// The member's address is not known.
+    #[error(
+        "cannot tell at which address other servers reach this member; pass --address HOST:PORT"
+    )]
+    Address,
+}
+
+impl From<TableError> for RestoreError {
+    fn from(error: TableError) -> Self {
+        Self::Store(StoreError::Read { what: "the restored state", reason: error.to_string() })
+    }
+}
+
+impl From<SnapshotError> for RestoreError {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Store(error) => Self::Store(error),
+            error => Self::Invalid(error.to_string()),
+        }
+    }
+}
+
+impl From<Malformed> for RestoreError {
+    fn from(error: Malformed) -> Self {
+        Self::Invalid(error.to_string())
+    }
+}
+
+/// The value of [`Meta::Restored`].
+#[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
+pub(super) struct Restored {
+    pub(super) recovery: Recovery,
+    pub(super) address: String,
+}
+
+/// What a state contains.
+#[derive(Clone, Copy, Debug)]
+pub struct Summary {
+    /// Where it is in the log.
+    pub point: BackupPoint,
+    /// Files and directories, including deleted ones.
+    pub inodes: u64,
+    /// The bytes charged to all homes.
+    pub bytes: u64,
+    /// The retention period, which a recovery suspends.
+    pub retention_ms: u64,
+}
+
+/// A member that is ready to start and be accepted.
+#[derive(Clone, Debug)]
+pub struct RestoredMember {
+    /// As the recovery descriptor will list it.
+    pub member: Member,
+    /// What `coffer member accept` needs.
+    pub code: String,
+    /// Its state.
+    pub summary: Summary,
+}
+
+/// Builds a store from the records of a backup. All methods block.
+pub struct Replay {
+    store: Arc<Store>,
+    cluster: ClusterId,
+    receiving: Option<Receiving>,
+    until: Option<LogTime>,
+    /// Whether an entry after `until` was met.
+    is_stopped: bool,
+}
+
+impl Replay {
+    /// A store in the empty directory `dir`, which takes no entry after the log time `until`.
+    pub fn new(
+        dir: &Path,
+        cluster: ClusterId,
+        until: Option<LogTime>,
+    ) -> Result<Self, RestoreError> {
+        Self::of_member(dir, cluster, MemberId::from_u64(0), until)
+    }
+
+    fn of_member(
+        dir: &Path,
+        cluster: ClusterId,
+        member: MemberId,
+        until: Option<LogTime>,
+    ) -> Result<Self, RestoreError> {
+        Ok(Self {
+            store: Store::open(dir, &cluster, member)?,
+            cluster,
+            receiving: None,
+            until,
+            is_stopped: false,
+        })
+    }
+
+    /// Takes the next record of the state.
+    pub fn state(&mut self, record: &[u8]) -> Result<(), RestoreError> {
+        let Some(receiving) = &mut self.receiving else {
+            let turn = Arc::new(Semaphore::new(1))
+                .try_acquire_owned()
+                .expect("a new semaphore has its permit");
+            let header = Header::decode(record, &self.cluster)?;
+            self.receiving = Some(Receiving::begin(&self.store, header, record, Arc::new(turn))?);
+            return Ok(());
+        };
+        if receiving.take(record)?
+            && let Some(receiving) = self.receiving.take()
+        {
+            receiving.finish()?.swap_in()?;
+        }
+        Ok(())
+    }
+
+    /// Takes the next record of changes. Entries that are applied already are skipped.
+    pub fn changes(&mut self, record: &[u8]) -> Result<(), RestoreError> {
+        let mut next = self.store.applied_index().map_or(0, |applied| applied + 1);
+        let mut entries = Vec::new();
+        for bytes in decode::<Vec<Vec<u8>>>("entries", record)? {
+            let entry = decode_entry(bytes)?;
+            if self.is_stopped || entry.log_id.index < next {
+                continue;
+            }
+            if entry.log_id.index > next {
+                return Err(RestoreError::Invalid(format!("Raft entry {next} is missing")));
+            }
+            self.is_stopped = self.until.is_some_and(|until| ticks_past(&entry, until));
+            entries.extend((!self.is_stopped).then_some(entry));
+            next += 1;
+        }
+        Ok(replay(&self.store, &self.cluster, entries)?)
+    }
+
+    /// Checks that the records so far have led to `point`.
+    pub fn expect(&self, point: &BackupPoint) -> Result<(), RestoreError> {
+        if self.is_stopped || self.summary()?.point == *point {
+            return Ok(());
+        }
+        Err(RestoreError::Invalid(format!(
+            "its records do not lead to revision {} as stated",
+            point.revision
+        )))
+    }
+
+    /// What the state contains now.
+    pub fn summary(&self) -> Result<Summary, RestoreError> {
+        Ok(summary(&self.store)?)
+    }
+}
+
+/// Whether an entry moves log time past `until`.
+fn ticks_past(entry: &Entry, until: LogTime) -> bool {
+    let EntryPayload::Normal(proposal) = &entry.payload else { return false };
+    proposal.commands().unwrap_or_default().iter().any(|command| {
+        let Command::System(SystemOp::Tick { readings }) = command else { return false };
+        readings.iter().filter(|reading| reading.time > until).count() * 2 > readings.len()
+    })
+}
+
+fn summary(store: &Arc<Store>) -> Result<Summary, TableError> {
+    let view = View::of(store);
+    let (totals, retention_ms) = (query::totals(&view)?, query::policy(&view)?.retention_ms);
+    Ok(Summary {
+        point: point_of(&view)?.1,
+        inodes: totals.inodes,
+        bytes: totals.bytes,
+        retention_ms,
+    })
+}
+
+/// A backup on its way onto an empty volume. Dropping it removes what was written.
+pub struct Restore {
+    /// Takes the records.
+    pub replay: Replay,
+    scratch: Scratch,
+    config: Config,
+    identity: ProcessIdentity,
+    address: String,
+}
+
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // It is gone after a rename, and the next restore tries again.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+impl Restore {
+    /// Takes the volume of `config`. `address` is where other servers will reach the member.
+    pub fn begin(
+        config: Config,
+        cluster: ClusterId,
+        address: Option<String>,
+        until: Option<LogTime>,
+    ) -> Result<Self, RestoreError> {
+        let expected = config
+            .descriptor
+            .exists()
+            .then(|| Records::read(&config))
+            .transpose()?
+            .map(|it| it.cluster);
+        if let Some(expected) = expected.filter(|expected| *expected != cluster) {
+            return Err(RestoreError::Foreign { expected, found: cluster });
+        }
+        let address =
+            address.or_else(|| configured_address(&config)).ok_or(RestoreError::Address)?;
+        let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, None)?;
+        if identity.cluster().is_some() || Store::exists(&config.store_dir()) {
+            return Err(RestoreError::NotEmpty(config.data_dir));
+        }
+        let path = config.data_dir.join("raft.restoring");
+        drop(Scratch(path.clone()));
+        let scratch = Scratch(path);
+        let replay = Replay::of_member(&scratch.0, cluster, member_id(&identity), until)?;
+        Ok(Self { replay, scratch, config, identity, address })
+    }
+
+    /// Makes the replayed state the volume's.
+    pub fn finish(self) -> Result<RestoredMember, RestoreError> {
+        let Self { replay: Replay { store, cluster, .. }, scratch, config, identity, address } =
+            self;
+        let Some(LogEntry {
+            body: LogBody::System(SystemOp::Genesis { descriptor, layout }), ..
+        }) = load(&*store, Table::Log, &0u64.to_be_bytes())?
+        else {
+            return Err(RestoreError::Invalid("it has no state".to_owned()));
+        };
+        if was_member(&store, &descriptor, member_id(&identity))? {
+            return Err(RestoreError::NotEmpty(config.data_dir));
+        }
+        let restored = mark(&store, &cluster, &identity, address)?;
+        drop(store);
+        for (path, bytes) in [(&config.descriptor, descriptor), (&config.layout, layout)] {
+            if !path.exists() {
+                write(path, &bytes)?;
+            }
+        }
+        write(&config.restored_file(), &[])?;
+        // The commit point.
+        let renamed = fs::rename(&scratch.0, config.store_dir())
+            .and_then(|()| sync_directory(&config.data_dir));
+        renamed.map_err(|source| RestoreError::Write { path: config.store_dir(), source })?;
+        identity.bind(&cluster)?;
+        Ok(restored)
+    }
+}
+
+/// Whether any descriptor in the store names this member.
+fn was_member(store: &Store, first: &[u8], member: MemberId) -> Result<bool, RestoreError> {
+    let mut batch = vec![first.to_vec()];
+    let mut number = 0;
+    while !batch.is_empty() {
+        for signed in batch {
+            let signed: coffer_model::descriptor::SignedDescriptor = decode("descriptor", &signed)?;
+            let descriptor: Descriptor = decode("descriptor", &signed.bytes)?;
+            if descriptor.member_key(member).is_some() {
+                return Ok(true);
+            }
+            number = descriptor.number;
+        }
+        batch = query::successors(store, number)?;
+    }
+    Ok(false)
+}
+
+/// Has the stopped member of `config` continue alone from its own volume. The store is first copied beside itself.
+pub fn restore_volume(
+    config: &Config,
+    address: Option<String>,
+) -> Result<RestoredMember, RestoreError> {
+    let empty = || RestoreError::Empty(config.data_dir.clone());
+    if !Store::exists(&config.store_dir()) {
+        return Err(empty());
+    }
+    let cluster = Records::read(config)?.cluster;
+    let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, Some(&cluster))?;
+    let store = Store::open(&config.store_dir(), &cluster, member_id(&identity))?;
+    let descriptor = latest_descriptor(&*store)?.ok_or_else(empty)?;
+    let listed = descriptor.members.into_iter().find(|member| member.id == member_id(&identity));
+    let address =
+        address.or(listed.map(|member| member.address)).or_else(|| configured_address(config));
+    let address = address.ok_or(RestoreError::Address)?;
+    if store.meta(Meta::Restored, |_| Ok(()))?.is_none() {
+        let copy = config.data_dir.join("raft.before-restore");
+        drop(Scratch(copy.clone()));
+        store.copy_to(&copy)?;
+        let committed = store.meta(Meta::Committed, decode_log_id)?.flatten();
+        apply_log(&store, &cluster, committed.map_or(0, |it| it.index + 1))?;
+    }
+    write(&config.restored_file(), &[])?;
+    let restored = mark(&store, &cluster, &identity, address)?;
+    // Entries that are not known to be committed may have been acknowledged, but others may have been in their place. So they are
+    // applied, and do not count as common.
+    apply_log(&store, &cluster, u64::MAX)?;
+    store.sync()?;
+    Ok(RestoredMember { summary: summary(&store)?, ..restored })
+}
+
+/// Applies the entries of the store's own Raft log below `end`.
+pub(super) fn apply_log(
+    store: &Arc<Store>,
+    cluster: &ClusterId,
+    end: u64,
+) -> Result<(), RestoreError> {
+    loop {
+        let entries = store.entries(
+            store.applied_index().map_or(0, |applied| applied + 1),
+            end,
+            PIECE_BYTES,
+        )?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        replay(store, cluster, entries.into_iter().map(decode_entry).collect::<Result<_, _>>()?)?;
+    }
+}
+
+/// Indexes the log, and durably records that the store waits to be accepted. An earlier record keeps its recovery.
+fn mark(
+    store: &Arc<Store>,
+    cluster: &ClusterId,
+    identity: &ProcessIdentity,
+    address: String,
+) -> Result<RestoredMember, RestoreError> {
+    let summary = summary(store)?;
+    while store.index_log()? < summary.point.revision {}
+    let mut salt = [0; 2];
+    getrandom::fill(&mut salt).map_err(IdentityError::Random)?;
+    let new = Recovery {
+        salt,
+        common: summary.point.revision,
+        time_s: summary.point.time.unix_ms() / 1000,
+    };
+    let recovery = store
+        .meta(Meta::Restored, |bytes| decode::<Restored>("restore", bytes))?
+        .map_or(new, |it| it.recovery);
+    let mut batch = WriteBatch::default();
+    store.put_meta(
+        &mut batch,
+        Meta::Restored,
+        &encode(&Restored { recovery, address: address.clone() }),
+    );
+    store.write(batch, Sync::Now)?;
+    let member = Member { id: member_id(identity), key: identity.public_key(), address };
+    Ok(RestoredMember { code: restore_code(cluster, &member, &recovery), member, summary })
+}
+
+fn configured_address(config: &Config) -> Option<String> {
+    let listen = Some(config.listen).filter(|listen| !listen.ip().is_unspecified());
+    config
+        .replaces
+        .clone()
+        .filter(|it| it.contains(':'))
+        .or(listen.map(|listen| listen.to_string()))
+}
+
+fn write(path: &Path, bytes: &[u8]) -> Result<(), RestoreError> {
+    let written = path
+        .parent()
+        .map_or(Ok(()), create_private_dir)
+        .and_then(|()| write_atomically(path, bytes, PRIVATE_FILE));
+    written.map_err(|source| RestoreError::Write { path: path.to_owned(), source })
+}

@@ -1,0 +1,336 @@
+//! A restored member until administrators accept it.
+//!
+//! The recovery descriptor must follow the latest descriptor that anybody knows, or those who know it would reject the recovery,
+//! and a removed server or administrator would be back. So storage nodes and administrators first hand over the descriptors that
+//! the restored state lacks. Descriptors carry their own signatures, so anybody may do that.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use coffer_metadata_core::{Overlay, Prepared, TableError, apply, query, recovery};
+use coffer_model::descriptor::{Descriptor, Member, SignedDescriptor, StorageNode};
+use coffer_model::encoding::{decode, encode};
+use coffer_model::id::NodeId;
+use coffer_model::log::SystemOp;
+use coffer_model::recovery::{Recovery, restore_code};
+use coffer_model::signing::Signer as _;
+use coffer_proto::{internal, v1 as pb};
+use coffer_service::grpc::channel::ChannelPool;
+use coffer_service::grpc::status::status;
+use coffer_service::tls::identity::ProcessIdentity;
+use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
+use rocksdb::WriteBatch;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+
+use super::former::{channels, descriptors_at};
+use super::restore::{RestoreError, Restored, apply_log};
+use crate::cluster::clock::unix_ms;
+use crate::cluster::group::{ROLE, Records, latest_descriptor, member_id};
+use crate::cluster::waiting::Waiting;
+use crate::config::Config;
+use crate::context::reading;
+use crate::context::status::{invalid, store_failed};
+use crate::storage::integrity::trust_state;
+use crate::storage::store::{Meta, Store, StoreError, Sync, View};
+
+/// Running storage nodes have reported by then.
+const REPORTS_WITHIN: Duration = Duration::from_secs(10);
+
+/// A restored member that waits.
+pub(crate) struct Waiter {
+    pub(super) config: Config,
+    pub(super) records: Records,
+    pub(super) store: Arc<Store>,
+    pub(super) tls: Arc<LiveTls>,
+    pub(super) newcomers: Waiting,
+    /// Cancelled once the recovery is durable.
+    pub(super) accepted: CancellationToken,
+    me: Member,
+    channels: ChannelPool,
+    started: Instant,
+    /// Held while a descriptor is applied.
+    recovery: Mutex<Recovery>,
+    reports: Mutex<BTreeMap<NodeId, internal::ReportNodeRequest>>,
+    // Holds the volume's lock.
+    _identity: ProcessIdentity,
+}
+
+/// Why a restored volume cannot wait.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum OpenError {
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
+impl Waiter {
+    /// None if the volume's store is not, or no longer, waiting. Blocks.
+    pub(crate) fn open(config: Config) -> Result<Option<Self>, OpenError> {
+        let Some((records, identity, store, Restored { recovery, address })) = open_store(&config)?
+        else {
+            // The next start removes it if this fails.
+            let _ = std::fs::remove_file(config.restored_file());
+            return Ok(None);
+        };
+        let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
+        Ok(Some(Self {
+            me: Member { id: member_id(&identity), key: identity.public_key(), address },
+            channels: channels(&tls),
+            started: Instant::now(),
+            recovery: Mutex::new(recovery),
+            reports: Mutex::default(),
+            newcomers: Waiting::default(),
+            accepted: CancellationToken::new(),
+            _identity: identity,
+            config,
+            records,
+            store,
+            tls,
+        }))
+    }
+
+    pub(super) fn log_code(&self, recovery: &Recovery) {
+        tracing::warn!(
+            "this restored member serves nobody until an administrator runs `coffer member accept {}`",
+            restore_code(&self.records.cluster, &self.me, recovery)
+        );
+    }
+
+    pub(super) fn recovery(&self) -> Recovery {
+        *lock(&self.recovery)
+    }
+
+    pub(super) fn descriptor(&self) -> Result<Descriptor, Status> {
+        let latest = latest_descriptor(&View::of(&self.store)).map_err(store_failed)?;
+        Ok(latest.unwrap_or_else(|| self.records.first.clone()))
+    }
+
+    /// Takes a storage node's report and the descriptors in it. Returns the number of the latest descriptor here. Blocks.
+    pub(super) fn report(
+        &self,
+        node: NodeId,
+        mut report: internal::ReportNodeRequest,
+    ) -> Result<u64, Status> {
+        for signed in std::mem::take(&mut report.successors) {
+            self.apply(&signed, false)?;
+        }
+        let descriptor = self.descriptor()?;
+        if descriptor.node_key(node).is_some() {
+            (report.report, report.lost_chunk_ids, report.fault) = Default::default();
+            lock(&self.reports).insert(node, report);
+        }
+        Ok(descriptor.number)
+    }
+
+    /// Whether every storage node that is running has handed over its descriptors.
+    fn is_ready(&self, descriptor: &Descriptor) -> bool {
+        let reports = lock(&self.reports);
+        let is_done = |node: &StorageNode| {
+            reports.get(&node.id).is_some_and(|it| it.descriptor_number <= descriptor.number)
+        };
+        descriptor.nodes.iter().all(is_done) || self.started.elapsed() > REPORTS_WITHIN
+    }
+
+    /// Applies a descriptor from an administrator: one that this state lacks, or the recovery.
+    pub(super) async fn change_descriptor(self: Arc<Self>, signed: Vec<u8>) -> Result<u64, Status> {
+        let current = self.descriptor()?;
+        let is_mine = next_after(&self.records, &current, &signed)?
+            .is_some_and(|next| self.is_mine(&next, &lock(&self.recovery)));
+        if is_mine {
+            if !self.is_ready(&current) {
+                return Err(status(
+                    Code::Unavailable,
+                    "NOT_READY",
+                    "the storage nodes have not reported yet; try again",
+                    &[],
+                ));
+            }
+            self.refuse_if_others_run(&current).await?;
+        }
+        reading(move || {
+            self.apply(&signed, is_mine)?;
+            query::revision(&View::of(&self.store)).map_err(store_failed)
+        })
+        .await
+    }
+
+    fn is_mine(&self, next: &Descriptor, recovery: &Recovery) -> bool {
+        next.nonce == recovery.nonce() && next.members == [self.me.clone()]
+    }
+
+    /// A member that still runs may have newer data, or be part of a majority.
+    async fn refuse_if_others_run(&self, descriptor: &Descriptor) -> Result<(), Status> {
+        let others =
+            descriptor.members.iter().map(|it| &it.address).filter(|it| **it != self.me.address);
+        let asked = others.map(async |address| {
+            descriptors_at(&self.channels, &self.config.moved, address, descriptor.number)
+                .await
+                .map(|_| address)
+        });
+        let Some(address) =
+            futures_util::future::join_all(asked).await.into_iter().flatten().next()
+        else {
+            return Ok(());
+        };
+        let text = format!(
+            "the metadata member at {address} is still running, and may have newer data; stop it first"
+        );
+        Err(status(Code::FailedPrecondition, "MEMBER_RUNNING", &text, &[]))
+    }
+
+    /// Applies the next descriptor. Only with `may_accept` can it end the wait. Blocks.
+    fn apply(&self, signed: &[u8], may_accept: bool) -> Result<(), Status> {
+        let mut recovery = lock(&self.recovery);
+        let current = self.descriptor()?;
+        let Some(next) = next_after(&self.records, &current, signed)? else { return Ok(()) };
+        let (is_mine, recovered) =
+            (self.is_mine(&next, &recovery), Recovery::between(&current, &next));
+        if self.accepted.is_cancelled() || is_mine && !(may_accept && recovered.is_some()) {
+            return Err(status(
+                Code::Aborted,
+                "NOT_APPLIED",
+                "the restored member has changed meanwhile; try again",
+                &[],
+            ));
+        }
+        let mut tables = Overlay::new(&*self.store);
+        let op = Prepared::System(SystemOp::NextDescriptor { descriptor: signed.to_vec() });
+        apply(&mut tables, &op).map_err(|error| store_failed(TableError(error.to_string())))?;
+        if latest_descriptor(&tables).map_err(store_failed)?.as_ref() != Some(&next) {
+            return Err(status(
+                Code::FailedPrecondition,
+                "NOT_APPLIED",
+                "the restored state cannot take this descriptor",
+                &[],
+            ));
+        }
+        let (mut batch, mut updated) = (WriteBatch::default(), *recovery);
+        if is_mine {
+            recovery::begin_timeline(&mut tables, next.number, updated).map_err(store_failed)?;
+        } else if let Some(earlier) = recovered {
+            // Those who followed an earlier recovery share no more with this state than that one did.
+            (updated.common, updated.time_s) =
+                (updated.common.min(earlier.common), updated.time_s.min(earlier.time_s));
+            let restored = Restored { recovery: updated, address: self.me.address.clone() };
+            self.store.put_meta(&mut batch, Meta::Restored, &encode(&restored));
+        }
+        self.store.put_changes(&mut batch, tables.into_changes());
+        let unwritten = |error: &dyn std::error::Error| store_failed(TableError(error.to_string()));
+        if is_mine {
+            // Administrators have accepted this state, and nobody is left to compare it with.
+            trust_state(&self.config.data_dir).map_err(|error| unwritten(&error))?;
+            self.store.restart_alone(batch, self.me.id).map_err(|error| unwritten(&error))?;
+            tracing::warn!(
+                timeline = next.number,
+                revision = updated.common,
+                "administrators have accepted the recovery"
+            );
+            self.accepted.cancel();
+        } else {
+            self.store.write(batch, Sync::Now).map_err(|error| unwritten(&error))?;
+            tracing::info!(number = next.number, "descriptor updated");
+        }
+        if updated != *recovery {
+            self.log_code(&updated);
+        }
+        *recovery = updated;
+        Ok(())
+    }
+
+    /// The status, as far as one member can tell. Blocks.
+    pub(super) fn status(&self) -> Result<pb::GetStatusResponse, Status> {
+        let nonce = lock(&self.recovery).nonce().to_vec().into();
+        let descriptor = self.descriptor()?;
+        let (is_ready, view, now) =
+            (self.is_ready(&descriptor), View::of(&self.store), Instant::now());
+        let reports = lock(&self.reports).clone();
+        let status = || -> Result<_, TableError> {
+            let (logged, totals, policy) =
+                (query::nodes(&view)?, query::totals(&view)?, query::policy(&view)?);
+            let node = |node: &StorageNode| {
+                let (logged, report) =
+                    (logged.iter().find(|it| it.node == node.id), reports.get(&node.id));
+                pb::NodeStatus {
+                    id: node.id.to_string(),
+                    address: logged.map(|it| it.address.clone()).unwrap_or_default(),
+                    capacity_bytes: logged.map_or(0, |it| it.capacity_bytes),
+                    zone: node.zone.clone(),
+                    weight: node.weight,
+                    reachable: report.is_some(),
+                    used_bytes: report.map_or(0, |it| it.used_bytes),
+                    chunks: report.map_or(0, |it| it.chunks),
+                    ..Default::default()
+                }
+            };
+            let seen = reports
+                .values()
+                .filter_map(|it| it.mark.as_ref())
+                .map(|mark| mark.sequence.saturating_add(1));
+            Ok(pb::GetStatusResponse {
+                revision: query::revision(&view)?,
+                log_time_ms: query::log_time(&view)?.unix_ms(),
+                log_root: query::log_root(&view)?.to_vec().into(),
+                core_version: query::core_version(&view)?,
+                inodes: totals.inodes,
+                charged_bytes: totals.bytes,
+                order_number: policy.order_number,
+                retention_ms: policy.retention_ms,
+                descriptor_number: descriptor.number,
+                clock_ms: unix_ms(),
+                nodes: descriptor.nodes.iter().map(node).collect(),
+                waiting_nodes: self.newcomers.nodes(&descriptor, now),
+                waiting_members: self.newcomers.members(&descriptor, now),
+                restored_member: Some(pb::RestoredMember {
+                    id: self.me.id.to_string(),
+                    public_key: self.me.key.to_string(),
+                    address: self.me.address.clone(),
+                    nonce,
+                    latest_revision_seen: seen.max().unwrap_or(0),
+                    is_ready,
+                }),
+                ..Default::default()
+            })
+        };
+        status().map_err(store_failed)
+    }
+}
+
+type Volume = (Records, ProcessIdentity, Arc<Store>, Restored);
+
+fn open_store(config: &Config) -> Result<Option<Volume>, RestoreError> {
+    if !Store::exists(&config.store_dir()) {
+        return Ok(None);
+    }
+    let records = Records::read(config)?;
+    let identity = ProcessIdentity::load_or_create(&config.data_dir, ROLE, Some(&records.cluster))?;
+    let store = Store::open(&config.store_dir(), &records.cluster, member_id(&identity))?;
+    let restored: Result<_, StoreError> =
+        store.meta(Meta::Restored, |bytes| decode::<Restored>("restore", bytes));
+    let Some(restored) = restored? else { return Ok(None) };
+    // The restore may have been interrupted after its mark.
+    apply_log(&store, &records.cluster, u64::MAX)?;
+    Ok(Some((records, identity, store, restored)))
+}
+
+/// The verified successor of `current`; none if the descriptor is not later than that.
+fn next_after(
+    records: &Records,
+    current: &Descriptor,
+    signed: &[u8],
+) -> Result<Option<Descriptor>, Status> {
+    let refused = |error: &dyn std::error::Error| invalid("RECORD_REFUSED", &error.to_string());
+    let signed: SignedDescriptor =
+        decode("signed descriptor", signed).map_err(|error| refused(&error))?;
+    let next: Descriptor = decode("descriptor", &signed.bytes).map_err(|error| refused(&error))?;
+    if next.number < current.number || next == *current {
+        return Ok(None);
+    }
+    signed.verify_next(&records.cluster, current).map(Some).map_err(|error| refused(&error))
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,249 @@
+//! Serves a backup process: the state or the entries after a point, and the list of chunks. Everything comes from a view that a
+//! majority has confirmed, so a backup that is up to date here has every acknowledged change.
+
+use std::sync::Arc;
+
+use coffer_login::{BackupSecret, Purpose};
+use coffer_metadata_core::query;
+use coffer_model::backup::{BackupGrant, BackupPoint};
+use coffer_model::encoding::{decode, encode};
+use coffer_proto::internal as pb;
+use coffer_proto::internal::backup_service_server::BackupService;
+use coffer_service::grpc::server::calling_process;
+use coffer_service::grpc::status::status;
+use tokio::sync::{Semaphore, mpsc};
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Code, Request, Response, Status};
+
+use crate::context::status::{busy, invalid, store_failed, tree_failed};
+use crate::context::{MemberContext, reading};
+use crate::raft::read_index::Reads;
+use crate::rpc::placement::layouts;
+use crate::storage::codec::{decode_entry, decode_log_id, decode_membership};
+use crate::storage::point::point_of;
+use crate::storage::snapshot::{self, Header, PIECE_BYTES};
+use crate::storage::store::{Meta, Store, StoreError, View};
+use crate::storage::types::{LogId, Vote};
+
+/// Each stream takes a thread and pins a view.
+const STREAMS_MAX: usize = 4;
+/// How far the caller's clock may be off, which is also how long its proof is valid.
+const CLOCKS_DIFFER_MS_MAX: u64 = 2 * 60 * 1000;
+/// A grant outlasts the copy of one list of chunks, or is asked for again.
+const GRANT_MS: u64 = 60 * 60 * 1000;
+const CHUNKS_PER_LIST: usize = 4096;
+
+type Message = Result<pb::ReadMetadataResponse, Status>;
+
+/// The backup service of one member.
+pub(crate) struct Backups {
+    context: MemberContext,
+    reads: Reads,
+    store: Arc<Store>,
+    secret: BackupSecret,
+    streams: Arc<Semaphore>,
+}
+
+#[tonic::async_trait]
+impl BackupService for Backups {
+    type ReadMetadataStream = ReceiverStream<Message>;
+
+    async fn read_metadata(
+        &self,
+        request: Request<pb::ReadMetadataRequest>,
+    ) -> Result<Response<Self::ReadMetadataStream>, Status> {
+        self.caller(&request, request.get_ref().proof.as_ref())?;
+        let after = point_in(&request.get_ref().after)?;
+        let turn = Arc::clone(&self.streams).try_acquire_owned().map_err(|_| busy())?;
+        let (view, store, cluster) =
+            (self.view().await?, Arc::clone(&self.store), self.context.cluster());
+        let (sender, receiver) = mpsc::channel(2);
+        tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            let send = |message| sender.blocking_send(Ok(message)).is_ok();
+            let send_record = |record: Vec<u8>| {
+                send(pb::ReadMetadataResponse { record: record.into(), ..Default::default() })
+            };
+            let stream = || -> Result<(), Status> {
+                let (last, point) = point_of(&view).map_err(store_failed)?;
+                let after = match after {
+                    Some(after)
+                        if contains(&view, &after)?
+                            && continues(&store, &after).map_err(unread)? =>
+                    {
+                        Some(after)
+                    }
+                    _ => None,
+                };
+                send(pb::ReadMetadataResponse {
+                    point: encode(&point).into(),
+                    is_state: after.is_none(),
+                    ..Default::default()
+                });
+                if let Some(after) = after {
+                    return stream_entries(&store, after.index + 1, last.index + 1, send_record);
+                }
+                tracing::info!(revision = point.revision, "sending the whole state to a backup");
+                let membership = view
+                    .meta(Meta::Membership, decode_membership)
+                    .map_err(unread)?
+                    .unwrap_or_default();
+                let header = Header { cluster, vote: Vote::default(), last, membership };
+                snapshot::stream(&header, &view, send_record).map_err(unread)
+            };
+            if let Err(status) = stream() {
+                let _ = sender.blocking_send(Err(status));
+            }
+        });
+        Ok(Response::new(ReceiverStream::new(receiver)))
+    }
+
+    async fn list_chunks(
+        &self,
+        request: Request<pb::ListChunksRequest>,
+    ) -> Result<Response<pb::ListChunksResponse>, Status> {
+        let caller = self.caller(&request, request.get_ref().proof.as_ref())?;
+        let pb::ListChunksRequest { point, after, until, .. } = request.into_inner();
+        let (point, view, group) =
+            (point_in(&point)?, self.view().await?, Arc::clone(&self.context.group));
+        reading(move || {
+            if let Some(point) = point
+                && !contains(&view, &point)?
+            {
+                return Err(status(
+                    Code::FailedPrecondition,
+                    "OTHER_LOG",
+                    "the log does not contain that point of the backup",
+                    &[],
+                ));
+            }
+            let rows =
+                query::feed_rows(&view, after, until, CHUNKS_PER_LIST).map_err(store_failed)?;
+            let next = rows.get(CHUNKS_PER_LIST - 1).map_or(until, |(position, _)| *position);
+            let chunks = rows.into_iter().map(|(position, row)| pb::ListedChunk {
+                position,
+                chunk_id: row.chunk.as_bytes().to_vec().into(),
+                length: row.length,
+            });
+            let (descriptor, mut nodes) =
+                (group.descriptor(), query::nodes(&view).map_err(store_failed)?);
+            nodes.retain(|report| descriptor.node_key(report.node).is_some());
+            let nodes = nodes.into_iter().map(|it| pb::ListedNode {
+                node_id: it.node.as_bytes().to_vec().into(),
+                address: it.address,
+            });
+            let expires_ms = group.clock.unix_ms().saturating_add(GRANT_MS);
+            let grant = BackupGrant::sign(
+                &group.cluster(),
+                group.me,
+                &*group.identity,
+                &caller,
+                expires_ms,
+            );
+            Ok(Response::new(pb::ListChunksResponse {
+                chunks: chunks.collect(),
+                next,
+                layouts: layouts(&view)?.signed.into_iter().map(Into::into).collect(),
+                nodes: nodes.collect(),
+                grant: encode(&grant).into(),
+            }))
+        })
+        .await
+    }
+}
+
+impl Backups {
+    pub(crate) fn new(
+        context: MemberContext,
+        reads: Reads,
+        store: Arc<Store>,
+        secret: BackupSecret,
+    ) -> Self {
+        Self { context, reads, store, secret, streams: Arc::new(Semaphore::new(STREAMS_MAX)) }
+    }
+
+    /// The URI in the certificate of a caller that has the login secret.
+    fn caller<T>(
+        &self,
+        request: &Request<T>,
+        proof: Option<&pb::BackupProof>,
+    ) -> Result<String, Status> {
+        let refused = |text| status(Code::PermissionDenied, "NOT_A_BACKUP", text, &[]);
+        let proven = calling_process(request).map(ToString::to_string).zip(proof).filter(
+            |(caller, proof)| {
+                self.secret.verifies(Purpose::Call, &encode(&(caller, proof.clock_ms)), &proof.mac)
+            },
+        );
+        let (caller, proof) = proven.ok_or_else(|| {
+            refused("a backup needs this cluster's login secret (`opaque_setup`)")
+        })?;
+        if proof.clock_ms.abs_diff(self.context.group.clock.unix_ms()) > CLOCKS_DIFFER_MS_MAX {
+            return Err(refused("the clock of the backup process is more than two minutes off"));
+        }
+        Ok(caller)
+    }
+
+    async fn view(&self) -> Result<View, Status> {
+        self.context.here()?;
+        if self.context.integrity.unchecked_from().is_some() {
+            let text = "this metadata member has not compared its state yet; try another member";
+            return Err(status(Code::Unavailable, "NOT_COMPARED", text, &[]));
+        }
+        let confirmed =
+            self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
+        Ok(confirmed.into_view().0)
+    }
+}
+
+fn point_in(bytes: &[u8]) -> Result<Option<BackupPoint>, Status> {
+    let point = (!bytes.is_empty()).then(|| decode("backup point", bytes));
+    point.transpose().map_err(|error| invalid("MALFORMED", &error.to_string()))
+}
+
+fn unread(error: StoreError) -> Status {
+    store_failed(coffer_metadata_core::TableError(error.to_string()))
+}
+
+/// Whether the operation log has passed through this point.
+fn contains(view: &View, point: &BackupPoint) -> Result<bool, Status> {
+    Ok(view
+        .head_at(point.revision)
+        .map_err(tree_failed)?
+        .is_some_and(|head| head.root == point.root))
+}
+
+/// Whether the Raft log has the entries that follow this point.
+fn continues(store: &Store, point: &BackupPoint) -> Result<bool, StoreError> {
+    let entry = store.entries(point.index, point.index.saturating_add(1), 0)?.pop();
+    let found = entry.and_then(|entry| decode_entry(entry).ok()).map(|entry| entry.log_id);
+    let is_it = |id: LogId| {
+        ((id.leader_id.term, id.leader_id.node_id), id.index) == (point.leader, point.index)
+    };
+    Ok(found.or(store.meta(Meta::Purged, decode_log_id)?.flatten()).is_some_and(is_it))
+}
+
+/// Sends the entries from..to as they are stored, for as long as `send` wants more.
+fn stream_entries(
+    store: &Store,
+    mut from: u64,
+    to: u64,
+    send: impl Fn(Vec<u8>) -> bool,
+) -> Result<(), Status> {
+    while from < to {
+        let entries = store.entries(from, to, PIECE_BYTES).map_err(unread)?;
+        let first = entries.first().and_then(|entry| decode_entry(entry.clone()).ok());
+        if first.is_none_or(|entry| entry.log_id.index != from) {
+            return Err(status(
+                Code::Unavailable,
+                "STATE_GONE",
+                "the Raft log was compacted meanwhile",
+                &[],
+            ));
+        }
+        from += entries.len() as u64;
+        if !send(encode(&entries)) {
+            break;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,25 @@
+//! Describes a view as a backup does.
+
+use coffer_metadata_core::{TableError, query};
+use coffer_model::backup::BackupPoint;
+
+use crate::storage::codec::decode_log_id;
+use crate::storage::store::{Meta, View};
+use crate::storage::types::LogId;
+
+/// The last entry that a view reflects, and its point.
+pub(crate) fn point_of(view: &View) -> Result<(LogId, BackupPoint), TableError> {
+    let applied =
+        view.meta(Meta::Applied, decode_log_id).map_err(|error| TableError(error.to_string()))?;
+    let (last, head) = (applied.flatten().unwrap_or_default(), query::log_head(view)?);
+    let point = BackupPoint {
+        leader: (last.leader_id.term, last.leader_id.node_id),
+        index: last.index,
+        revision: head.size,
+        root: head.root,
+        time: query::log_time(view)?,
+        feed: query::feed_position(view)?,
+        core_version: query::core_version(view)?,
+    };
+    Ok((last, point))
+}
