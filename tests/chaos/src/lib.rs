@@ -22,6 +22,7 @@ use tempfile::TempDir;
 
 mod engine;
 pub mod faults;
+pub mod garage;
 pub mod mount;
 pub mod networks;
 

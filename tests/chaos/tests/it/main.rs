@@ -11,7 +11,7 @@ mod api {
     pub(crate) mod encrypted;
     pub(crate) mod files;
     mod messages;
-    mod observed;
+    pub(crate) mod observed;
     mod passwords;
     mod queues;
     mod skew;
@@ -39,6 +39,7 @@ mod deploy {
     mod chart;
     mod compose;
     mod machines;
+    mod recovery;
     mod renewal;
     mod rotation;
     mod stores;

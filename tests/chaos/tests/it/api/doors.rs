@@ -132,7 +132,8 @@ const DOORS: &[(Door, &str, &[&str])] = &[
         ],
     ),
     (Door::Closed, "coffer.internal.v1.AuthorityService", &["Enrol"]),
-    (Door::Closed, "coffer.internal.v1.SiblingService", &["PullChunks"]),
+    (Door::Closed, "coffer.internal.v1.SiblingService", &["PullChunks", "RestoreChunks"]),
+    (Door::Closed, "coffer.internal.v1.BackupService", &["ReadMetadata", "ListChunks"]),
     (
         Door::Closed,
         "coffer.internal.v1.MemberService",

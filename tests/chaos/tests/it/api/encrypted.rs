@@ -24,10 +24,14 @@ use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status};
 
 pub(crate) fn channel(cluster: &Cluster, address: &str) -> Channel {
-    let ca = std::fs::read(cluster.authority()).unwrap();
+    channel_to(&cluster.authority(), address, "127.0.0.1")
+}
+
+pub(crate) fn channel_to(ca: &std::path::Path, address: &str, name: &str) -> Channel {
+    let ca = std::fs::read(ca).unwrap();
     let ca = CertificateDer::from_pem_slice(&ca).unwrap();
     let tls = Arc::new(client_config_without_certificate(&[ca]).unwrap());
-    connect_lazy(address, "127.0.0.1", tls, &ChannelOptions::standard()).unwrap()
+    connect_lazy(address, name, tls, &ChannelOptions::standard()).unwrap()
 }
 
 pub(crate) fn now_ms() -> u64 {

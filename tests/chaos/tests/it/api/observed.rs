@@ -21,7 +21,7 @@ pub(crate) fn scrape(address: &str) -> String {
 }
 
 /// The value of a metric, by its name and labels as they are printed.
-fn metric(text: &str, name: &str) -> Option<f64> {
+pub(crate) fn metric(text: &str, name: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
 }
 

@@ -1,6 +1,7 @@
 //! `coffer found`: a cluster over several machines, each of which is a loopback address here.
 
 use std::fs;
+use std::io::Write as _;
 use std::net::{Ipv4Addr, TcpListener};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
@@ -23,7 +24,10 @@ fn addresses() -> [Ipv4Addr; 3] {
 pub(crate) struct Machines {
     pub(crate) work: TempDir,
     runtime: TempDir,
-    addresses: [Ipv4Addr; 3],
+    pub(crate) addresses: [Ipv4Addr; 3],
+    /// The environment of the servers that start from now on, and of all commands.
+    pub(crate) settings: Vec<(String, String)>,
+    /// By `machine-role`.
     running: Vec<(String, Child)>,
 }
 
@@ -31,7 +35,13 @@ impl Machines {
     pub(crate) fn found() -> Self {
         let work = tempfile::tempdir().unwrap();
         let runtime = tempfile::tempdir_in("/dev/shm").unwrap();
-        let machines = Self { work, runtime, addresses: addresses(), running: Vec::new() };
+        let machines = Self {
+            work,
+            runtime,
+            addresses: addresses(),
+            settings: Vec::new(),
+            running: Vec::new(),
+        };
         let mut command = Command::new(coffer_binary().unwrap());
         command.arg("found").arg("--dir").arg(machines.dir());
         for (name, address) in NAMES.iter().zip(machines.addresses) {
@@ -56,27 +66,50 @@ impl Machines {
 
     pub(crate) fn start(&mut self, machine: &str) {
         for role in ["metadata", "storage", "gateway"] {
-            let log = self.work.path().join(format!("{machine}-{role}.log"));
-            let log = fs::File::options().create(true).append(true).open(log).unwrap();
-            let child = Command::new(coffer_binary().unwrap())
-                .arg(role)
-                .arg("--config")
-                .arg(self.home(machine).join(role).join("config.toml"))
-                .env("COFFER_DIE_WITH_PARENT", std::process::id().to_string())
-                .current_dir("/")
-                .stdin(Stdio::null())
-                .stdout(log.try_clone().unwrap())
-                .stderr(log)
-                .spawn()
-                .unwrap();
-            self.running.push((machine.to_owned(), child));
+            self.start_server(machine, role);
         }
     }
 
-    /// SIGKILL to all that runs on a machine, or on all.
-    fn kill(&mut self, machine: Option<&str>) {
-        self.running.retain_mut(|(on, child)| {
-            let dies = machine.is_none_or(|machine| machine == on);
+    pub(crate) fn start_server(&mut self, machine: &str, role: &str) {
+        let config = self.home(machine).join(role).join("config.toml");
+        self.spawn(&format!("{machine}-{role}"), &[role, "--config", config.to_str().unwrap()]);
+    }
+
+    /// Runs a command in the background, with its output in `name.log`.
+    pub(crate) fn spawn(&mut self, name: &str, args: &[&str]) {
+        let log = fs::File::options()
+            .create(true)
+            .append(true)
+            .open(self.work.path().join(format!("{name}.log")))
+            .unwrap();
+        let child = Command::new(coffer_binary().unwrap())
+            .args(args)
+            .envs(self.settings.iter().cloned())
+            .env("COFFER_DIE_WITH_PARENT", std::process::id().to_string())
+            .current_dir("/")
+            .stdin(Stdio::null())
+            .stdout(log.try_clone().unwrap())
+            .stderr(log)
+            .spawn()
+            .unwrap();
+        self.running.push((name.to_owned(), child));
+    }
+
+    pub(crate) fn log(&self, name: &str) -> String {
+        fs::read_to_string(self.work.path().join(format!("{name}.log"))).unwrap()
+    }
+
+    /// Waits until a process ends by itself.
+    pub(crate) fn wait_for_exit(&mut self, name: &str) {
+        let (_, child) = self.running.iter_mut().find(|(it, _)| it == name).unwrap();
+        wait_for(&format!("{name} to exit"), || Ok(child.try_wait()?)).unwrap();
+    }
+
+    /// SIGKILL to a machine, a role, one process, or everything.
+    pub(crate) fn kill(&mut self, which: Option<&str>) {
+        self.running.retain_mut(|(name, child)| {
+            let dies = which
+                .is_none_or(|which| name == which || name.split('-').any(|part| part == which));
             if dies {
                 child.kill().unwrap();
                 child.wait().unwrap();
@@ -92,18 +125,24 @@ impl Machines {
 
     /// Runs `coffer` as alice.
     pub(crate) fn run(&self, args: &[&str]) -> Output {
-        let sessions = self.runtime.path().join("alice");
+        self.command("alice", args).output().unwrap()
+    }
+
+    pub(crate) fn command(&self, user: &str, args: &[&str]) -> Command {
+        let sessions = self.runtime.path().join(user);
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&sessions).unwrap();
-        Command::new(coffer_binary().unwrap())
+        let mut command = Command::new(coffer_binary().unwrap());
+        command
             .args(args)
+            .envs(self.settings.iter().cloned())
+            .current_dir(self.work.path())
             .env("COFFER_SERVER", self.servers())
             .env("COFFER_CA", self.dir().join("ca.pem"))
             .env("COFFER_PASSWORD", "a password of five words")
             .env("XDG_RUNTIME_DIR", sessions)
             .env("XDG_STATE_HOME", self.work.path().join("state"))
-            .stdin(Stdio::null())
-            .output()
-            .unwrap()
+            .stdin(Stdio::null());
+        command
     }
 
     fn coffer(&self, args: &[&str]) -> String {
@@ -124,6 +163,19 @@ impl Machines {
 impl Drop for Machines {
     fn drop(&mut self) {
         self.kill(None);
+        if std::thread::panicking() {
+            let logs = fs::read_dir(self.work.path()).unwrap().flatten().map(|entry| entry.path());
+            for log in logs.filter(|path| path.extension().is_some_and(|it| it == "log")) {
+                let text = fs::read_to_string(&log).unwrap_or_default();
+                let last: Vec<&str> = text.lines().rev().take(12).collect();
+                let _ = writeln!(
+                    std::io::stderr(),
+                    "{}, last line first:\n{}",
+                    log.display(),
+                    last.join("\n")
+                );
+            }
+        }
     }
 }
 

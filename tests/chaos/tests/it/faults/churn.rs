@@ -120,6 +120,7 @@ impl Churned {
             &[
                 ("COFFER_METADATA__LOG__ENTRIES_MAX", &LOG_ENTRIES_MAX.to_string()),
                 ("COFFER_STORAGE__HOLD", "15s"),
+                ("COFFER_STORAGE__KEEP_PURGED", "0s"),
                 ("COFFER_STORAGE__REPORT_EVERY", "200ms"),
                 ("COFFER_STORAGE__COMPARE_EVERY", "2s"),
                 ("COFFER_STORAGE__COMPACT_EVERY", "1s"),

@@ -38,6 +38,7 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
         0,
         &[
             ("COFFER_STORAGE__HOLD", "15s"),
+            ("COFFER_STORAGE__KEEP_PURGED", "0s"),
             ("COFFER_STORAGE__REPORT_EVERY", "50ms"),
             ("COFFER_STORAGE__COMPARE_EVERY", "1s"),
             ("COFFER_STORAGE__COMPACT_EVERY", "1s"),
@@ -110,7 +111,7 @@ fn deleted_files_and_abandoned_puts_give_their_room_back() {
     assert!(status().nodes.iter().all(|node| node.missing_chunks == 0));
 }
 
-/// The interval between comparisons keeps its default of six hours.
+/// The interval between comparisons and `keep_purged` keep their defaults of six hours and seven days.
 #[test]
 fn a_full_cluster_reclaims_purged_files_and_says_when() {
     let settings = [
@@ -140,6 +141,7 @@ fn a_full_cluster_reclaims_purged_files_and_says_when() {
 fn a_user_whose_quota_is_full_purges_and_the_disks_shrink() {
     let settings = [
         ("COFFER_STORAGE__HOLD", "15s"),
+        ("COFFER_STORAGE__KEEP_PURGED", "0s"),
         ("COFFER_STORAGE__COMPARE_EVERY", "1s"),
         ("COFFER_STORAGE__COMPACT_EVERY", "1s"),
         ("COFFER_STORAGE__SEGMENT_BYTES", "4MiB"),

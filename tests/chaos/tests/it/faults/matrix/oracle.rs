@@ -139,7 +139,10 @@ async fn lacking(stage: &Stage) -> Result<(usize, Vec<String>)> {
             SiblingServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         for part in chunks.chunks(PULLED) {
             let chunk_ids = part.iter().map(|id| Bytes::copy_from_slice(id.as_bytes())).collect();
-            let answer = client.pull_chunks(PullChunksRequest { chunk_ids }).await?.into_inner();
+            let answer = client
+                .pull_chunks(PullChunksRequest { chunk_ids, ..Default::default() })
+                .await?
+                .into_inner();
             ensure!(answer.chunks.len() == part.len(), "{node} answers for other chunks");
             for (id, bytes) in part.iter().zip(answer.chunks) {
                 if SealedChunk::check(*id, bytes).is_err() {

@@ -1,0 +1,447 @@
+//! Backups and restores, by the steps of docs/backup.md. Commands run in the directory that contains the machines.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::SystemTime;
+
+use coffer_chaos::garage::Garage;
+use coffer_chaos::mount::Mount;
+use coffer_chaos::{noise, wait_for};
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use super::machines::{Machines, NAMES};
+use crate::api::encrypted::channel_to;
+use crate::api::files as api;
+use crate::api::observed::{metric, scrape};
+
+/// Paths and their content.
+type Files = BTreeMap<String, Vec<u8>>;
+
+const CONFIG: &str = "--config var-lib-one/metadata/config.toml";
+const NEW_CONFIG: &str = "--config var-lib-r/metadata/config.toml";
+
+impl Machines {
+    /// A cluster with alice and bob, whose nodes erase quickly what they may.
+    fn in_use() -> Self {
+        let mut machines = Self::found();
+        let fast = [
+            ("HOLD", "8s"),
+            ("REPORT_EVERY", "200ms"),
+            ("COMPARE_EVERY", "1s"),
+            ("COMPACT_EVERY", "1s"),
+            ("SEGMENT_BYTES", "4MiB"),
+        ];
+        machines.settings =
+            fast.map(|(key, value)| (format!("COFFER_STORAGE__{key}"), value.to_owned())).into();
+        NAMES.iter().for_each(|name| machines.start(name));
+        machines.wait_until_well();
+        machines.ok("alice", "register alice");
+        machines.ok("bob", "register bob");
+        machines
+    }
+
+    /// The exit code and all output.
+    fn try_line(&self, user: &str, line: &str) -> (Option<i32>, String) {
+        let output = self.command(user, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
+        (
+            output.status.code(),
+            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned(),
+        )
+    }
+
+    fn bytes(&self, user: &str, line: &str) -> Vec<u8> {
+        let output = self.command(user, &line.split(' ').collect::<Vec<_>>()).output().unwrap();
+        assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
+    }
+
+    fn ok(&self, user: &str, line: &str) -> String {
+        String::from_utf8(self.bytes(user, line)).unwrap()
+    }
+
+    fn json(&self, user: &str, line: &str) -> Value {
+        serde_json::from_str(&self.ok(user, &format!("{line} --json"))).unwrap()
+    }
+
+    fn admin(&self, line: &str) {
+        self.ok("admin", &format!("{line} --dir cluster"));
+    }
+
+    fn fails(&self, line: &str, code: i32, reason: &str) {
+        let (ended, told) = self.try_line("alice", line);
+        assert!(ended == Some(code) && told.contains(reason), "{line}: {ended:?} {told}");
+    }
+
+    fn put(&self, user: &str, path: &str, seed: u64, length: usize) -> (String, Vec<u8>) {
+        let content = noise(seed, length);
+        fs::write(self.work.path().join(format!("upload-{user}")), &content).unwrap();
+        self.ok(user, &format!("put upload-{user} {path}"));
+        (path.to_owned(), content)
+    }
+
+    /// Shares, revokes, renames, deletes and purges, while bob writes to a group's home. Returns what alice can read.
+    fn work(&self) -> Files {
+        for line in [
+            "group create team",
+            "group add team bob",
+            "mkdir /alice/shared",
+            "mkdir /alice/closed",
+        ] {
+            self.ok("alice", line);
+        }
+        self.admin("cluster set purge-hold 0s");
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            let load = scope.spawn(|| {
+                let seeds = (100..130).take_while(|_| !is_done.load(Ordering::Relaxed));
+                seeds
+                    .map(|seed| self.put("bob", &format!("/team/{seed}"), seed, 70_000))
+                    .collect::<Files>()
+            });
+            self.ok("alice", "share /alice/shared bob --role writer");
+            self.ok("alice", "share /alice/closed bob");
+            self.put("alice", "/alice/shared/file", 1, 1000);
+            self.put("alice", "/alice/purged", 2, 2 << 20);
+            self.ok("alice", "rm /alice/purged");
+            self.ok("alice", "purge --yes --trash /alice");
+            self.ok("alice", "unshare /alice/closed bob");
+            let (_, large) = self.put("alice", "/alice/draft", 3, 5 << 20);
+            self.ok("alice", "mv /alice/draft /alice/large");
+            let mut files = Files::from([
+                ("/alice/large".to_owned(), large),
+                self.put("alice", "/alice/shared/file", 4, 2000),
+                self.put("alice", "/alice/closed/file", 5, 10),
+            ]);
+            is_done.store(true, Ordering::Relaxed);
+            files.extend(load.join().unwrap());
+            files
+        })
+    }
+
+    /// Everything that [`Self::work`] has left is there, and nothing else.
+    fn assert_has(&self, files: &Files) {
+        let mut found = Files::new();
+        for home in ["alice", "team"] {
+            let copy = tempfile::tempdir_in(self.work.path()).unwrap();
+            self.ok("alice", &format!("get -r /{home} {}", copy.path().display()));
+            let mut open = vec![copy.path().to_owned()];
+            while let Some(path) = open.pop() {
+                match fs::read_dir(&path) {
+                    Ok(entries) => open.extend(entries.map(|entry| entry.unwrap().path())),
+                    Err(_) => {
+                        _ = found.insert(
+                            format!("/{home}/{}", path.strip_prefix(&copy).unwrap().display()),
+                            fs::read(&path).unwrap(),
+                        )
+                    }
+                }
+            }
+        }
+        assert_eq!(Vec::from_iter(found.keys()), Vec::from_iter(files.keys()));
+        assert!(found == *files);
+        assert!(self.bytes("alice", "cat --version 1 /alice/shared/file") == noise(1, 1000));
+        assert!(self.bytes("bob", "cat /alice/shared/file") == noise(4, 2000));
+        assert_ne!(self.try_line("bob", "cat /alice/closed/file").0, Some(0));
+    }
+
+    fn add_for_restore(&self, name: &str, address: Ipv4Addr, restored: Ipv4Addr) {
+        self.admin(&format!(
+            "cluster add-machine {name}={address} --member --restored-member {restored}:7421"
+        ));
+        fs::rename(self.dir().join(name), self.home(name)).unwrap();
+    }
+
+    fn log_in(&self) -> String {
+        self.ok("bob", "login bob");
+        let (code, told) = self.try_line("alice", "login alice");
+        assert_eq!(code, Some(0), "{told}");
+        told
+    }
+
+    /// Waits until the status has no problem; a recovery's warning may remain.
+    fn wait_until_recovered(&self, members: usize) -> Value {
+        let status = wait_for("a status without problems", || {
+            let output = self.command("admin", &["status", "--json"]).output()?;
+            let status: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+            let voters = status["members"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .filter(|it| it["voter"] == true)
+                .count();
+            Ok((status["well"] == true && voters == members && status["former_layouts"] == 0)
+                .then_some(status))
+        });
+        status.unwrap_or_else(|_| panic!("{}", self.try_line("admin", "status").1))
+    }
+
+    fn lost(&self, user: &str) -> Vec<String> {
+        let lost = self.json(user, "proof lost");
+        assert_eq!(lost["complete"], true, "{lost}");
+        let text = |change: &Value, key: &str| change[key].as_str().unwrap_or("?").to_owned();
+        lost["changes"]
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|it| format!("{} {}", text(it, "action"), text(it, "path")))
+            .collect()
+    }
+}
+
+fn code_of(restored: &Value) -> &str {
+    restored["code"].as_str().unwrap()
+}
+
+#[test]
+fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
+    let mut machines = Machines::in_use();
+    let [first, ..] = machines.addresses;
+    let key = machines.ok("admin", "backup key backup.key");
+    assert_eq!(machines.ok("admin", "backup key backup.key"), key, "a key is never overwritten");
+    let (work, health) = (
+        machines.work.path().to_owned(),
+        TcpListener::bind((first, 0)).unwrap().local_addr().unwrap().to_string(),
+    );
+    let follow = format!(
+        "backup {0}/backup --follow --to {1} --config {0}/var-lib-one/metadata/config.toml --health-listen {health}",
+        work.display(),
+        key.trim()
+    );
+    machines.spawn("backup", &follow.split(' ').collect::<Vec<_>>());
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let gateway = runtime.block_on(async {
+        channel_to(&machines.dir().join("ca.pem"), &format!("{first}:7420"), "one")
+    });
+    let token = runtime.block_on(api::register(&gateway, "carol"));
+    runtime.block_on(api::put(&gateway, &token, "/carol/file", "kept")).unwrap();
+    let mut files = machines.work();
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
+    wait_for("the backup's port", || Ok(TcpStream::connect(&health).ok())).unwrap();
+    let stored_until = || metric(&scrape(&health), "coffer_backup_metadata_timestamp_seconds");
+    wait_for("the backup to catch up", || Ok((stored_until() > Some(now)).then_some(()))).unwrap();
+    machines.kill(Some("backup"));
+
+    // These are lost. The nodes must keep the chunks that only the backup refers to.
+    machines.put("alice", "/alice/late", 6, 100);
+    machines.put("bob", "/alice/shared/file", 7, 100);
+    machines.ok("alice", "rm /alice/large");
+    runtime.block_on(api::put(&gateway, &token, "/carol/file", "lost")).unwrap();
+    machines.admin("cluster set retention 0s");
+    let has_mount = Mount::is_possible().unwrap();
+    if has_mount {
+        let mut mount =
+            Mount::start_with(machines.command("bob", &["mount"]), work.join("mount"), &[])
+                .unwrap();
+        fs::create_dir(mount.dir.join("a private name")).unwrap();
+        assert!(mount.end(Signal::TERM).unwrap().success());
+    }
+    wait_for("the purged chunks to be unreferenced", || {
+        let status = machines.json("admin", "status");
+        let is_held = |node: &Value| {
+            node["surplus_bytes"].as_u64() > Some(7 << 20)
+                && node["surplus_held_until_ms"].as_u64()
+                    > status["log_time_ms"].as_u64().map(|now| now + 60_000)
+        };
+        Ok(status["nodes"].as_array().unwrap().iter().all(is_held).then_some(()))
+    })
+    .unwrap();
+    machines.kill(Some("metadata"));
+    machines.kill(Some("three-storage"));
+
+    machines.add_for_restore("r", first, first);
+    let restore = format!("member restore {NEW_CONFIG} --from backup --key backup.key");
+    machines.ok("admin", "backup key other.key");
+    machines.fails(&restore.replace("backup.key", "other.key"), 7, "wrong backup key");
+    machines.fails(
+        &restore.replace(NEW_CONFIG, CONFIG),
+        18,
+        "restore the backup to a new, empty volume",
+    );
+    machines.ok("admin", "cluster init --dir foreign --machine a=10.0.0.1 --machine b=10.0.0.2");
+    machines.fails(&restore.replace("var-lib-r", "foreign/a"), 10, "from another cluster");
+    let set = fs::read_dir(work.join("backup/metadata")).unwrap().next().unwrap().unwrap().path();
+    let names = fs::read_dir(set).unwrap().map(|entry| entry.unwrap().path());
+    let last = names
+        .filter(|path| {
+            path.to_string_lossy().contains("changes-") && !path.to_string_lossy().contains('#')
+        })
+        .max()
+        .unwrap();
+    let intact = fs::read(&last).unwrap();
+    fs::write(&last, &intact[..intact.len() - 1]).unwrap();
+    machines.fails(&restore, 10, "usable only with --until");
+    machines.fails("backup verify backup", 10, "truncated");
+    fs::write(&last, intact).unwrap();
+    let restored = machines.json("admin", &restore);
+    machines.start_server("r", "metadata");
+
+    wait_for("the restored member", || {
+        Ok(machines.try_line("admin", "status").1.contains("member accept").then_some(()))
+    })
+    .unwrap();
+    machines.fails(
+        "member accept 0000-0000-0000-0000-0000-0000 --dir cluster",
+        11,
+        "the code is not",
+    );
+    machines.admin(&format!("member accept {}", code_of(&restored)));
+    machines.fails("ls /alice", 8, "recovered");
+    assert!(machines.log_in().contains("2 changes from this machine are lost"));
+    assert_eq!(machines.lost("alice"), ["create /alice/late", "remove /alice/large"]);
+    assert_eq!(
+        machines.lost("bob"),
+        ["commit /alice/shared/file", "create ?"][..1 + usize::from(has_mount)]
+    );
+    files.extend([machines.put("bob", "/alice/shared/after", 8, 3 << 20)]);
+
+    runtime.block_on(async {
+        let ended = api::get(&gateway, &token, "/carol/file").await.unwrap_err();
+        assert_eq!(ended.code(), tonic::Code::Unauthenticated, "{ended:?}");
+        let token = api::login(&gateway, "carol", "canary-password-of-carol-31d6").await.unwrap();
+        assert_eq!(api::get(&gateway, &token, "/carol/file").await.unwrap(), "kept");
+    });
+
+    // A majority of the old group returns, and so does the node that has seen only the old history.
+    machines.start_server("two", "metadata");
+    machines.start_server("three", "metadata");
+    machines.start_server("three", "storage");
+    for name in ["two-metadata", "three-metadata"] {
+        machines.wait_for_exit(name);
+        assert!(machines.log(name).contains("removed from the cluster"));
+    }
+    let status = machines.wait_until_recovered(1);
+    assert_eq!(
+        (&status["recovery"]["revision"], &status["recovery"]["purging_suspended"]),
+        (&restored["revision"], &json!(true))
+    );
+    machines.kill(Some("one-storage"));
+    machines.kill(Some("two-storage"));
+    machines.assert_has(&files);
+    machines.ok("alice", "verify /alice");
+
+    // The same destination takes the new history.
+    let copied = machines.json("admin", &format!("backup backup --to {} {NEW_CONFIG}", key.trim()));
+    let verified =
+        machines.json("admin", &format!("backup verify backup --key backup.key {NEW_CONFIG}"));
+    assert_eq!(verified["sets"][1]["last"]["revision"], copied["revision"], "{verified}");
+}
+
+#[test]
+fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
+    let mut machines = Machines::in_use();
+    let garage = Garage::start(machines.work.path(), machines.addresses[0]).unwrap();
+    let place = if garage.is_some() { "s3://backups/coffer" } else { "backup" };
+    machines.settings.extend(garage.iter().flat_map(|garage| garage.environment.clone()));
+    let key = machines.ok("admin", "backup key backup.key");
+    let backup = format!("backup {place} --chunks --to {} {CONFIG}", key.trim());
+    // More than one part of an S3 upload.
+    let mut files = Files::from([machines.put("alice", "/alice/first", 9, 17 << 20)]);
+    assert!(machines.json("admin", &backup)["chunk_bytes"].as_u64() > Some(17 << 20));
+    files.extend(machines.work());
+    let second = machines.json("admin", &backup);
+    assert!(
+        second["new_set"] == false && second["chunk_bytes"].as_u64() < Some(12 << 20),
+        "{second}"
+    );
+    assert_eq!(machines.json("admin", &backup)["chunks"], 0);
+    machines.put("alice", "/alice/late", 6, 100);
+    // The client then knows a descriptor that the backup lacks.
+    machines.admin("cluster set registration invited");
+
+    machines.kill(None);
+    NAMES.iter().for_each(|name| fs::remove_dir_all(machines.home(name)).unwrap());
+    machines.addresses =
+        machines.addresses.map(|address| Ipv4Addr::from_bits(address.to_bits() + 10));
+    for (name, address) in ["r", "s", "t"].into_iter().zip(machines.addresses) {
+        machines.add_for_restore(name, address, machines.addresses[0]);
+    }
+    let restored = machines.json(
+        "admin",
+        &format!("member restore {NEW_CONFIG} --from {place} --key backup.key --until chunks"),
+    );
+    ["r", "s", "t"].iter().for_each(|name| machines.start(name));
+    machines.admin(&format!("member accept {} --replace-nodes --yes", code_of(&restored)));
+    let uploaded = machines
+        .json("admin", &format!("backup restore-chunks {place} --key backup.key {NEW_CONFIG}"));
+    assert_eq!(uploaded["lost_chunks"], 0);
+    for (name, members) in [("s", 2), ("t", 3)] {
+        machines.admin(&format!("member add {name}"));
+        machines.wait_until_recovered(members);
+    }
+    machines.admin("cluster set retention 30d");
+    machines.wait_until_well();
+
+    machines.kill(Some("r"));
+    machines.log_in();
+    assert_eq!(
+        (machines.lost("alice"), machines.lost("bob")),
+        (vec!["create /alice/late".to_owned()], vec![])
+    );
+    files.extend([machines.put("bob", "/team/after", 8, 100)]);
+    machines.assert_has(&files);
+    assert!(machines.try_line("carol", "register carol").1.contains("invite"));
+}
+
+#[test]
+fn the_one_surviving_member_continues_after_two_administrators_have_signed() {
+    let mut machines = Machines::in_use();
+    let file = machines.put("alice", "/alice/file", 1, 100_000);
+    let other = machines.json("admin", "admin key other-admin");
+    machines.admin(&format!("admin add {} --quorum 2", other["public_key"].as_str().unwrap()));
+    machines.fails("member accept 0 --dir cluster", 1, "no restored member is waiting");
+    machines.fails(&format!("member restore {CONFIG}"), 18, "in use");
+    wait_for("the members to agree", || {
+        let members = machines.json("admin", "member list");
+        Ok(members.as_array().unwrap().iter().all(|member| member["behind"] == 0).then_some(()))
+    })
+    .unwrap();
+    machines.kill(Some("metadata"));
+    let restored = machines.json("admin", &format!("member restore {CONFIG}"));
+    machines.start_server("one", "metadata");
+
+    let code = code_of(&restored);
+    machines.fails(
+        &format!("member accept {code} --dir cluster --proposal p"),
+        16,
+        "signed by 1 of 2",
+    );
+    machines.fails("admin sign p --admin-key other-admin --yes", 0, code);
+    machines.admin("admin submit p");
+    machines.wait_until_recovered(1);
+    machines.log_in();
+    assert!(machines.bytes("alice", "cat /alice/file") == file.1);
+    machines.put("alice", "/alice/after", 2, 10);
+    machines.kill(Some("metadata"));
+    machines.start_server("one", "metadata");
+    assert!(machines.bytes("alice", "cat /alice/after") == noise(2, 10));
+}
+
+/// The fixture has a state, changes and a pack in format 1, with their key and the login secret.
+#[test]
+fn a_backup_of_the_first_format_is_still_readable() {
+    let machines = Machines::found();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/testdata/backup-1.tar.xz");
+    assert!(
+        std::process::Command::new("tar")
+            .args(["-xJf", fixture])
+            .current_dir(&machines.work)
+            .status()
+            .unwrap()
+            .success()
+    );
+    fs::rename(
+        machines.work.path().join("opaque.setup"),
+        machines.home("one").join("metadata/opaque.setup"),
+    )
+    .unwrap();
+    let verified =
+        machines.json("admin", &format!("backup verify backup --key backup.key {CONFIG}"));
+    assert_eq!(
+        (&verified["state"]["inodes"], &verified["sets"][0]["with_chunks"]),
+        (&json!(3), &verified["sets"][0]["last"]),
+        "{verified}"
+    );
+}
