@@ -214,6 +214,8 @@ storage:
   compactDeadPercent: 0
   # Compaction rate limit. Empty: 20MiB.
   compactBytesPerSecond: ""
+  # How long purged chunks are kept for restores, space permitting. Empty: 7d.
+  keepPurged: ""
   direct:
     # Let clients transfer chunks directly, bypassing gateways.
     enabled: false
@@ -354,6 +356,56 @@ gateway:
       cpu: "2"
       memory: 1Gi
 
+backup:
+  # Run a pod that backs up every change within ten seconds.
+  enabled: false
+  # Public keys from `coffer backup key`. Each can restore the backup.
+  publicKeys: []
+  # Claim of the volume that holds the backup. Excludes `backup.bucket`.
+  existingClaim: ""
+  # S3 location of the backup, as `s3://BUCKET/PREFIX`.
+  bucket: ""
+  # Secret with the `AWS_*` variables for the bucket.
+  envSecret: ""
+  # Also copy the chunks, so that the cluster can be rebuilt on empty volumes.
+  chunks: false
+  # How far back a restore can go. Empty: 7d.
+  keep: ""
+  # Pod labels.
+  podLabels: {}
+  # Pod annotations.
+  podAnnotations: {}
+  # Node selector.
+  nodeSelector: {}
+  # Tolerations.
+  tolerations: []
+  # Extra environment variables, also for the restore Job.
+  extraEnv: []
+  # Extra volumes, also for the restore Job.
+  extraVolumes: []
+  # Extra volume mounts, also for the restore Job.
+  extraVolumeMounts: []
+  # Resource requests and limits.
+  resources:
+    requests:
+      cpu: 50m
+      memory: 128Mi
+    limits:
+      cpu: "1"
+      memory: 512Mi
+
+restore:
+  # Stop all members and restore one from the `backup`, or from its own `volume`. Empty: normal operation.
+  from: ""
+  # Number of that member's pod.
+  member: 0
+  # Secret with the secret backup key in `backup.key`.
+  keySecret: ""
+  # The time to restore, such as `2026-12-01 14:00Z`, or `chunks`. Empty: the latest.
+  until: ""
+  # Copy the backup's chunks to the storage nodes, after `coffer member accept`.
+  chunks: false
+
 upgrade:
   # Overrides printed by a rejected upgrade: pods that may be down, or bootstrap values you have already changed. Each
   # applies once.
@@ -409,6 +461,12 @@ networkPolicy:
     ports:
       - 443
       - 6443
+  s3:
+    # Peers of `backup.bucket`. Empty: all.
+    to: []
+    # Its ports.
+    ports:
+      - 443
   telemetry:
     # Collector peers, on the `otlpEndpoint` port. Empty: all.
     to: []

@@ -51,7 +51,7 @@ groups:
           runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferProcessDown.md'
       - alert: CofferMetricsAbsent
         expr: |
-          group by (namespace, job, role) (last_over_time(coffer_build_info[1d]))
+          group by (namespace, job, role) (last_over_time(coffer_build_info{role!="backup"}[1d]))
             unless group by (namespace, job, role) (coffer_build_info)
           or on (role) absent(coffer_build_info{role="gateway"}) or on (role) absent(coffer_build_info{role="metadata"})
           or on (role) absent(coffer_build_info{role="storage"})
@@ -253,6 +253,21 @@ groups:
           description: "No storage node in {{ $labels.job }} has an intact copy of at least {{ $value }} chunks."
           runbook: docs/runbooks/CofferDataLost.md
           runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferDataLost.md'
+      - alert: CofferBackupStale
+        # A backup that has stopped for good has no metrics. The first copy of the chunks may take longer than a day.
+        expr: |
+          time() - max by (namespace, job) (max_over_time(coffer_backup_metadata_timestamp_seconds[1d])) > 900
+          or time() - max by (namespace, job) (coffer_backup_chunks_timestamp_seconds > 0) > 6 * 3600
+          or max by (namespace, job) (max_over_time(coffer_backup_chunks_timestamp_seconds[1d])) == 0
+            and on (namespace, job) coffer_backup_chunks_timestamp_seconds offset 1d
+          or max by (namespace, job) (coffer_backup_missing_chunks) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: The backup is out of date or incomplete.
+          description: "A restore of {{ $labels.job }} would lose recent changes or chunks."
+          runbook: docs/runbooks/CofferBackupStale.md
+          runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferBackupStale.md'
       - alert: CofferWritesBlocked
         expr: max by (namespace, job) (coffer_partitions_unwritable / (coffer_partitions > 0)) > 0
         for: 1m

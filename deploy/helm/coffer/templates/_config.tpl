@@ -106,6 +106,9 @@ storage.toml: |
   {{- with $storage.compactBytesPerSecond }}
   compact_bytes_per_second = {{ . | quote }}
   {{- end }}
+  {{- with $storage.keepPurged }}
+  keep_purged = {{ . | quote }}
+  {{- end }}
   {{- if $storage.direct.enabled }}
   [clients]
   listen = "[::]:{{ int .Values.ports.direct }}"

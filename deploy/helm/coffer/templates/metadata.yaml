@@ -4,7 +4,7 @@ kind: StatefulSet
 metadata:
   {{- include "coffer.metadata" (list . "metadata" "") | nindent 2 }}
 spec:
-  replicas: {{ int .Values.metadata.members }}
+  replicas: {{ empty (.Values.restore).from | ternary (int .Values.metadata.members) 0 }}
   serviceName: {{ $service }}
   podManagementPolicy: Parallel
   updateStrategy:

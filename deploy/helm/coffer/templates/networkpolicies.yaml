@@ -1,12 +1,13 @@
 {{- if .Values.networkPolicy.enabled }}
 {{- $policy := .Values.networkPolicy }}
 {{- $ports := .Values.ports }}
+{{- $backup := include "coffer.backup.components" . | fromJsonArray }}
 {{- /* Each server and its callers. Both ingress and egress rules derive from this table; the ports match the Services. */}}
 {{- $flows := list
   (dict "server" "gateway" "port" $ports.grpc "callers" (list "gateway" "authority" "test" "secrets"))
-  (dict "server" "metadata" "port" $ports.raft "callers" (list "metadata" "storage" "gateway" "authority"))
-  (dict "server" "storage" "port" $ports.chunks "callers" (list "gateway" "storage" "metadata" "authority"))
-  (dict "server" "authority" "port" $ports.authority "callers" (list "metadata" "storage" "gateway"))
+  (dict "server" "metadata" "port" $ports.raft "callers" (concat (list "metadata" "storage" "gateway" "authority") $backup))
+  (dict "server" "storage" "port" $ports.chunks "callers" (concat (list "gateway" "storage" "metadata" "authority") $backup))
+  (dict "server" "authority" "port" $ports.authority "callers" (concat (list "metadata" "storage" "gateway") $backup))
 }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -19,7 +20,7 @@ spec:
   policyTypes:
     - Ingress
     - Egress
-{{- range $component := tuple "authority" "metadata" "storage" "gateway" "test" }}
+{{- range $component := concat (list "authority" "metadata" "storage" "gateway" "test") $backup }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -32,7 +33,7 @@ spec:
   policyTypes:
     - Ingress
     - Egress
-  {{- if eq $component "test" }}
+  {{- if has $component (list "test" "restore") }}
   ingress: []
   {{- else }}
   ingress:
@@ -87,7 +88,18 @@ spec:
               {{- include "coffer.selector" (list $ $flow.server) | nindent 14 }}
     {{- end }}
     {{- end }}
-    {{- if and $.Values.otlpEndpoint (ne $component "test") }}
+    {{- if and (has $component $backup) $.Values.backup.bucket }}
+    - ports:
+        {{- range ($policy.s3).ports | default (list 443) }}
+        - protocol: TCP
+          port: {{ int . }}
+        {{- end }}
+      {{- with ($policy.s3).to }}
+      to:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
+    {{- end }}
+    {{- if and $.Values.otlpEndpoint (not (has $component (list "test" "restore"))) }}
     - ports:
         - protocol: TCP
           port: {{ regexFind "[0-9]+/?$" $.Values.otlpEndpoint | trimSuffix "/" | int }}

@@ -1,4 +1,4 @@
-{{- range $component := tuple "authority" "metadata" "storage" "gateway" "test" }}
+{{- range $component := concat (list "authority" "metadata" "storage" "gateway" "test") (include "coffer.backup.components" . | fromJsonArray) }}
 ---
 apiVersion: v1
 kind: ServiceAccount
