@@ -25,6 +25,7 @@ FOREIGN = {
     "--profile",
     "--read-only",
     "--values",
+    "backup.key",
     "HTTPS_PROXY",
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_RESOURCE_ATTRIBUTES",
