@@ -23,7 +23,7 @@ use super::processes::{disk_bytes, resident};
 use super::table::quantile;
 use super::works::each;
 use super::{MIB, SMALL_BYTES, User, path};
-use crate::command::backup::AccessArgs;
+use crate::server::access::AccessArgs;
 use crate::server::dev::Temporary;
 use crate::ui::output::{self, size_text};
 

@@ -6,27 +6,23 @@ mod source;
 mod verify;
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use coffer_backup::{Access, Cluster, Copied, Destination, Job, Options, ROLE};
+use coffer_backup::{Cluster, Copied, Destination, Job, Options, ROLE};
 use coffer_client::ClientError;
-use coffer_login::BackupSecret;
-use coffer_metadata_raft::{known_descriptor, read_config};
-use coffer_model::enrolment::Applicant;
 use coffer_service::config::units;
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::observe::telemetry::{self, Otlp};
 use coffer_service::process::health::Health;
 use coffer_service::process::shutdown::Shutdown;
-use coffer_service::tls::process_id::process_of_certificate;
-use coffer_service::tls::{ClientAuth, LiveTls, RELOAD_EVERY, read_certificates};
 use serde_json::json;
 
 use crate::context::Console;
+use crate::server::access::{AccessArgs, member_config};
 use crate::server::roles::LogOutput;
 use crate::ui::exit::Partial;
 use crate::ui::output::{self, log_time_text, size_text};
@@ -95,64 +91,9 @@ enum BackupCommand {
     RestoreChunks(restore::ChunksArgs),
 }
 
-/// How the cluster is reached.
-#[derive(Debug, Args)]
-pub(crate) struct AccessArgs {
-    /// A metadata member's configuration file, for its certificate and login secret
-    #[arg(long, value_name = "FILE")]
-    pub(crate) config: Option<PathBuf>,
-    /// Obtain a certificate from the authority configured in this file
-    #[arg(long, value_name = "FILE")]
-    pub(crate) enrol: Option<PathBuf>,
-}
-
 fn keep(text: &str) -> Result<Duration, String> {
     let keep = units::duration(text).map_err(|error| error.to_string())?;
     if keep < KEEP_MIN { Err("must be at least 1m".to_owned()) } else { Ok(keep) }
-}
-
-impl AccessArgs {
-    /// Until it returns, `health` reports that the process is alive.
-    pub(crate) async fn open(
-        &self,
-        health: Option<SocketAddr>,
-        shutdown: &Shutdown,
-    ) -> Result<Access> {
-        let config = member_config(self.config.as_deref())?;
-        let secret = Arc::new(BackupSecret::read(&config.opaque_setup)?);
-        if let Some(file) = &self.enrol {
-            // The authority issues no certificate with fewer rights than a gateway's.
-            let enrol = coffer_authority::read_enrol_config(file)?;
-            coffer_authority::enrol(
-                &enrol,
-                Applicant::Gateway,
-                &enrol.dir.join("gateway"),
-                health,
-                shutdown,
-            )
-            .await?;
-        }
-        let (cluster, descriptor) = known_descriptor(&config)?;
-        let tls = LiveTls::load(config.tls.clone(), ClientAuth::Required)?;
-        let process = process_of_certificate(&read_certificates(&config.tls.certificate)?)
-            .with_context(|| {
-                format!(
-                    "{} is not the certificate of a Coffer server",
-                    config.tls.certificate.display()
-                )
-            })?;
-        shutdown.spawn("certificates", Arc::clone(&tls).watch(RELOAD_EVERY, shutdown.token()));
-        let (moved, restored_member) = (config.moved, config.restored_member);
-        Ok(Access { cluster, descriptor, moved, restored_member, tls, process, secret })
-    }
-}
-
-fn member_config(file: Option<&Path>) -> Result<coffer_metadata_raft::Config> {
-    let hint = "cannot read a metadata member's configuration; pass it with --config";
-    match (read_config(file), file) {
-        (Err(error), None) => Err(error).context(hint),
-        (config, _) => Ok(config?),
-    }
 }
 
 /// Drops `work` at SIGINT or SIGTERM, so that its temporary files are removed.

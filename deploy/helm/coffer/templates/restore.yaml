@@ -28,7 +28,8 @@ metadata:
   {{- include "coffer.metadata" (list . "restore" "") | nindent 2 }}
   annotations:
     helm.sh/hook: post-install,post-upgrade
-    helm.sh/hook-delete-policy: before-hook-creation
+    # A finished pod would keep its claims from being deleted.
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-succeeded,hook-failed
 spec:
   backoffLimit: 3
@@ -40,7 +41,7 @@ spec:
           containerName: restore
           operator: NotIn
           values: [9, 13, 18]
-  ttlSecondsAfterFinished: 86400
+  ttlSecondsAfterFinished: 3600
   template:
     metadata:
       labels:

@@ -66,7 +66,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
          accept, run `coffer layout apply --re-sign --wait`, and remove the key again"
     );
     operator.told(&format!(
-        "the restored state is revision {} of {}",
+        "all earlier histories agree with the restored state up to revision {} of {}",
         recovery.common,
         log_time_text(recovery.time_ms())
     ));
@@ -126,12 +126,13 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     }
     operator.told("  coffer member add               twice, for a group of three");
     operator.told("  coffer cluster set retention    resumes purging, once no data is missed");
+    operator.told("each with the administrator key, as here");
     Ok(())
 }
 
 impl Operator<'_> {
     /// The first status that `is_done`, or the last one after [`WAIT_MAX`].
-    async fn wait_until(
+    pub(super) async fn wait_until(
         &self,
         is_done: impl Fn(&GetStatusResponse) -> bool,
     ) -> Result<GetStatusResponse> {

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
+use coffer_proto::v1::GetStatusResponse;
 
 use crate::command::admin::accept::{AcceptArgs, accept};
 use crate::command::admin::nodes::find_waiting;
@@ -181,6 +182,16 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
             Some(Member { id: made.process.id.parse()?, key: made.key, address })
         }
     };
+    if lost.is_none() {
+        // A new member follows only a leader that half of the others follow. Two added to a group of one would wait for each other.
+        let has_room = |status: &GetStatusResponse| {
+            2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
+        };
+        ensure!(
+            has_room(&operator.wait_until(has_room).await?),
+            "too few members vote yet; wait until `coffer member list` shows no learner, and try again"
+        );
+    }
     let id = new.as_ref().map(|member| member.id);
     operator
         .change(|next| {

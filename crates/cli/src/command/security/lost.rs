@@ -1,7 +1,7 @@
 //! `coffer proof lost`: the changes from this machine that a recovery has undone.
 
 use anyhow::Result;
-use coffer_client::{Losses, LostChange, Session};
+use coffer_client::{ClientError, Losses, LostChange, Session};
 use coffer_model::text::one_line;
 use serde_json::{Value, json};
 
@@ -10,8 +10,11 @@ use crate::ui::output::{self, log_time_text};
 
 pub(super) async fn run(console: &Console) -> Result<()> {
     let list = async |session: &Session| {
-        // Learns of a recovery that the session has not met yet.
-        session.status().await?;
+        // A login from before the latest recovery would report too little.
+        let latest = session.status().await?.recovery.map(|it| it.timeline);
+        if latest > session.recovery().map(|(timeline, _)| timeline) {
+            return Err(ClientError::SessionExpired.into());
+        }
         let Some(Losses { timeline, recovery, changes, is_complete }) = session.losses().await?
         else {
             console.show(
@@ -54,6 +57,8 @@ fn line(LostChange { action, inode, path, directory, name }: &LostChange) -> Str
         (Some(directory), None) => format!(" in {directory}"),
         _ => String::new(),
     };
+    // One op both grants and revokes.
+    let action = if action == "share" { "share or unshare" } else { action };
     one_line(&format!("{action:<10} {subject}{place}")).into_owned()
 }
 

@@ -367,10 +367,9 @@ fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     let uploaded = machines
         .json("admin", &format!("backup restore-chunks {place} --key backup.key {NEW_CONFIG}"));
     assert_eq!(uploaded["lost_chunks"], 0);
-    for (name, members) in [("s", 2), ("t", 3)] {
-        machines.admin(&format!("member add {name}"));
-        machines.wait_until_recovered(members);
-    }
+    machines.admin("member add s");
+    machines.admin("member add t");
+    machines.wait_until_recovered(3);
     machines.admin("cluster set retention 30d");
     machines.wait_until_well();
 
