@@ -1,5 +1,6 @@
 //! Where a backup is: a directory, or a prefix in an S3 bucket.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,9 +93,28 @@ impl Destination {
     }
 }
 
+/// The environment, and the `AWS_*` files in `COFFER_AWS_DIR`, such as those of a mounted Secret.
+fn variables() -> Result<BTreeMap<String, String>, BackupError> {
+    let mut variables: BTreeMap<String, String> = env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect();
+    if let Some(dir) = env::var_os("COFFER_AWS_DIR").filter(|dir| !dir.is_empty()) {
+        let failed = |source| BackupError::Directory { path: PathBuf::from(&dir), source };
+        for entry in fs::read_dir(&dir).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with("AWS_") {
+                variables.insert(name, fs::read_to_string(entry.path()).map_err(failed)?);
+            }
+        }
+    }
+    Ok(variables)
+}
+
 fn bucket_store(bucket: &str) -> Result<impl ObjectStore + use<>, BackupError> {
     let invalid = |text: &str| BackupError::Destination(text.to_owned());
-    if CREDENTIALS.iter().all(|name| env::var_os(name).is_none_or(|it| it.is_empty())) {
+    let variables = variables()?;
+    if CREDENTIALS.iter().all(|name| variables.get(*name).is_none_or(String::is_empty)) {
         return Err(invalid("no S3 credentials; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"));
     }
     let mut options = ClientOptions::new().with_timeout(REQUEST_TIMEOUT);
@@ -105,11 +125,10 @@ fn bucket_store(bucket: &str) -> Result<impl ObjectStore + use<>, BackupError> {
         options = roots.fold(options, ClientOptions::with_root_certificate);
     }
     let mut builder = AmazonS3Builder::new().with_client_options(options);
-    let variable = |name| env::var(name).unwrap_or_default().trim().to_ascii_lowercase();
+    let variable =
+        |name: &str| variables.get(name).map_or("", String::as_str).trim().to_ascii_lowercase();
     // Values are trimmed, because one from a file or a Secret often ends with a line break.
-    for (name, value) in env::vars_os()
-        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
-    {
+    for (name, value) in &variables {
         let Some(key) =
             name.starts_with("AWS_").then(|| name.to_ascii_lowercase().parse().ok()).flatten()
         else {

@@ -43,13 +43,13 @@ impl Garage {
             .arg("server")
             .stdin(Stdio::null())
             .stderr(fs::File::create(dir.join("garage.log"))?);
+        fs::write(dir.join("AWS_SECRET_ACCESS_KEY"), format!("{secret}\n"))?;
         let environment = [
             ("AWS_ENDPOINT", format!("http://{s3}")),
             ("AWS_ALLOW_HTTP", "true".to_owned()),
             ("AWS_REGION", "garage".to_owned()),
             ("AWS_ACCESS_KEY_ID", KEY_ID.to_owned()),
-            // As a file that ends with a line break would supply it.
-            ("AWS_SECRET_ACCESS_KEY", format!("{secret}\n")),
+            ("COFFER_AWS_DIR", dir.display().to_string()),
         ];
         let environment = environment.map(|(name, value)| (name.to_owned(), value)).into();
         let garage = Self { environment, config, process: server.spawn()? };

@@ -48,12 +48,20 @@ enrol.toml: |
       {{- with $backup.extraVolumeMounts }}
       {{- toYaml . | nindent 6 }}
       {{- end }}
-    {{- with $backup.envSecret }}
-    envFrom:
-      - secretRef:
-          name: {{ . }}
-    {{- end }}
+      {{- if $backup.envSecret }}
+      - name: s3
+        mountPath: /etc/coffer-s3
+        readOnly: true
+      {{- end }}
 volumes:
+  {{- with $backup.envSecret }}
+  - name: s3
+    projected:
+      defaultMode: 0440
+      sources:
+        - secret:
+            name: {{ . }}
+  {{- end }}
   - name: config
     projected:
       defaultMode: 0440

@@ -68,6 +68,10 @@ spec:
             - --log-json
           env:
             {{- include "coffer.commonEnv" . | nindent 12 }}
+            {{- if $backup.envSecret }}
+            - name: COFFER_AWS_DIR
+              value: /etc/coffer-s3
+            {{- end }}
             {{- with $backup.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}

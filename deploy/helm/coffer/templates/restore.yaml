@@ -15,7 +15,7 @@
 {{- if and $usesBackup (not $restore.keySecret) }}
 {{- fail "restoring a backup requires restore.keySecret" }}
 {{- end }}
-{{- if and (eq $from "backup") (not (lookup "v1" "PersistentVolumeClaim" .Release.Namespace $claim)) }}
+{{- if eq $from "backup" }}
 {{- /* The StatefulSet adopts it by name. */}}
 {{- $template := include "coffer.volumeClaim" (list . "metadata") | fromYamlArray | first }}
 {{- $annotations := merge (dict "helm.sh/resource-policy" "keep") ($template.metadata.annotations | default dict) }}
@@ -81,10 +81,16 @@ spec:
             {{- end }}
             - --config
             - /etc/coffer/metadata.toml
-          {{- with .Values.backup.extraEnv }}
           env:
+            - name: COFFER_LOG
+              value: {{ include "coffer.logLevel" . }}
+            {{- if .Values.backup.envSecret }}
+            - name: COFFER_AWS_DIR
+              value: /etc/coffer-s3
+            {{- end }}
+            {{- with .Values.backup.extraEnv }}
             {{- toYaml . | nindent 12 }}
-          {{- end }}
+            {{- end }}
           resources:
             {{- include "coffer.resources" (list . "metadata") | nindent 12 }}
       {{- $data := empty $from | ternary (dict "emptyDir" (dict "sizeLimit" "64Mi")) (dict "persistentVolumeClaim" (dict "claimName" $claim)) }}
