@@ -348,8 +348,9 @@ fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     );
     assert_eq!(machines.json("admin", &backup)["chunks"], 0);
     machines.put("alice", "/alice/late", 6, 100);
-    // The client then knows a descriptor that the backup lacks.
+    // The backup lacks this descriptor. The administrator's machine pins it at its next command.
     machines.admin("cluster set registration invited");
+    machines.admin("admin list");
 
     machines.kill(None);
     NAMES.iter().for_each(|name| fs::remove_dir_all(machines.home(name)).unwrap());
@@ -381,7 +382,8 @@ fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     );
     files.extend([machines.put("bob", "/team/after", 8, 100)]);
     machines.assert_has(&files);
-    assert!(machines.try_line("carol", "register carol").1.contains("invite"));
+    let (_, told) = machines.try_line("carol", "register carol");
+    assert!(told.contains("invite"), "{told}");
 }
 
 #[test]
