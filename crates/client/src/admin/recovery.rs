@@ -11,8 +11,10 @@ use coffer_proto::v1 as pb;
 
 use super::Administration;
 use crate::local::changes::ChangeLog;
+use crate::local::state_dir::StateDir;
 use crate::local::timeline;
 use crate::session::Session;
+use crate::transport::pinning::known_clusters;
 use crate::types::error::ClientError;
 
 /// The latest recovery, and what this machine has lost in any.
@@ -104,8 +106,17 @@ impl Session {
 
 impl Administration {
     /// Gives a restored member the descriptors after `known_number` that this machine knows, and adopts later ones from it.
-    pub async fn exchange_descriptors(&mut self, known_number: u64) -> Result<(), ClientError> {
-        for signed in &self.successors {
+    pub async fn exchange_descriptors(
+        &mut self,
+        known_number: u64,
+        state_dir: &StateDir,
+    ) -> Result<(), ClientError> {
+        // Pins are kept per address, and a rebuilt cluster may have new ones.
+        let pins = known_clusters(state_dir).into_iter().filter(|pin| pin.cluster == self.cluster);
+        let chains =
+            pins.map(|pin| pin.successors).filter(|chain| chain.starts_with(&self.successors));
+        let longest = chains.max_by_key(Vec::len).unwrap_or_else(|| self.successors.clone());
+        for signed in &longest {
             let descriptor: SignedDescriptor = decode("cluster descriptor", signed)?;
             if decode::<Descriptor>("cluster descriptor", &descriptor.bytes)?.number > known_number
             {
