@@ -139,7 +139,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), MemberError> 
     Running::start(config, policy, socket).await?.until(&shutdown).await
 }
 
-/// On a restored volume, waits until administrators accept the recovery. Returns whether to go on.
+/// On a restored volume, waits until administrators accept the recovery. Returns whether to continue.
 async fn wait_if_restored(config: &Config, shutdown: &Shutdown) -> Result<bool, MemberError> {
     if !config.restored_file().exists() {
         return Ok(true);

@@ -20,7 +20,7 @@ pub(crate) struct Tip {
     pub(crate) set: u64,
     pub(crate) point: BackupPoint,
     /// How much weight of changes the set can still take.
-    room: u64,
+    budget: u64,
 }
 
 pub(crate) struct Sets<'a> {
@@ -68,7 +68,7 @@ impl<'a> Sets<'a> {
             sets.tip = Some(Tip {
                 set: id,
                 point,
-                room: state.file.size.max(CHANGES_BYTES_MIN).saturating_sub(weight),
+                budget: state.file.size.max(CHANGES_BYTES_MIN).saturating_sub(weight),
             });
         }
         Ok(sets)
@@ -96,7 +96,7 @@ impl<'a> Sets<'a> {
         self.cluster.refresh().await?;
         let tip = self
             .tip
-            .filter(|tip| tip.room > 0 && now_ms().saturating_sub(tip.set) < self.keep_ms());
+            .filter(|tip| tip.budget > 0 && now_ms().saturating_sub(tip.set) < self.keep_ms());
         let mut metadata = self.cluster.metadata(tip.map(|tip| tip.point)).await?;
         let (point, tip) = (metadata.point, tip.filter(|_| !metadata.is_state));
         let set = tip.map_or_else(|| now_ms().max(self.newest + 1), |tip| tip.set);
@@ -112,8 +112,8 @@ impl<'a> Sets<'a> {
             Ok(())
         });
         let bytes = written.await?;
-        let room = match tip {
-            Some(tip) => tip.room.saturating_sub(bytes + FILE_WEIGHT_BYTES),
+        let budget = match tip {
+            Some(tip) => tip.budget.saturating_sub(bytes + FILE_WEIGHT_BYTES),
             None => {
                 (self.newest, self.tip) = (set, None);
                 let stored =
@@ -126,7 +126,7 @@ impl<'a> Sets<'a> {
                 bytes.max(CHANGES_BYTES_MIN)
             }
         };
-        Ok((*self.tip.insert(Tip { set, point, room }), bytes))
+        Ok((*self.tip.insert(Tip { set, point, budget }), bytes))
     }
 }
 

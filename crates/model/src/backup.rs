@@ -24,7 +24,7 @@ pub struct BackupPoint {
     pub time: LogTime,
     /// The last feed position given.
     pub feed: u64,
-    /// The core version in force.
+    /// The active core version.
     pub core_version: u32,
 }
 

@@ -67,7 +67,7 @@ pub(crate) enum OpenError {
 }
 
 impl Waiter {
-    /// None if the volume's store is not, or no longer, waiting. Blocks.
+    /// None if the volume's store is not waiting. Blocks.
     pub(crate) fn open(config: Config) -> Result<Option<Self>, OpenError> {
         let Some((records, identity, store, Restored { recovery, address })) = open_store(&config)?
         else {

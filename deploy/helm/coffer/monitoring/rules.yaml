@@ -254,7 +254,7 @@ groups:
           runbook: docs/runbooks/CofferDataLost.md
           runbook_url: '{{ or $externalLabels.coffer_runbooks "docs/runbooks" }}/CofferDataLost.md'
       - alert: CofferBackupStale
-        # A backup that has stopped for good has no metrics. The first copy of the chunks may take longer than a day.
+        # A backup that has stopped permanently has no metrics. The first copy of the chunks may take longer than a day.
         expr: |
           time() - max by (namespace, job) (max_over_time(coffer_backup_metadata_timestamp_seconds[1d])) > 900
           or time() - max by (namespace, job) (coffer_backup_chunks_timestamp_seconds > 0) > 6 * 3600

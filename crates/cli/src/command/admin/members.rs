@@ -64,7 +64,7 @@ pub(crate) enum MemberCommand {
     Restore(crate::command::backup::restore::RestoreArgs),
     /// Let the cluster continue from a restored member
     ///
-    /// Changes after the restored state are lost for good, all other members are removed, and all sessions end. Nothing
+    /// Changes after the restored state are lost permanently, all other members are removed, and all sessions end. Nothing
     /// is purged until you run `coffer cluster set retention`.
     Accept(AcceptArgs),
     /// Make an unchecked member trust its state without a comparison

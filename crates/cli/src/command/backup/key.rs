@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::context::Console;
 
-/// Leaves room for comments.
+/// Allows for comments.
 const FILE_BYTES_MAX: usize = 16 << 10;
 
 /// `coffer backup key`
