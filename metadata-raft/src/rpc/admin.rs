@@ -78,6 +78,16 @@ impl AdminService for Admin {
         let signed: SignedDescriptor =
             decode("signed descriptor", &descriptor).map_err(|error| refused(&error))?;
         let (cluster, next) = (self.context.cluster(), signed.clone());
+        let voters: Vec<u64> = self
+            .context
+            .leadership
+            .raft
+            .metrics()
+            .borrow()
+            .membership_config
+            .membership()
+            .voter_ids()
+            .collect();
         let checked = self.checked(move |view| {
             let former = in_force(view)?;
             let wanted: Descriptor =
@@ -90,6 +100,7 @@ impl AdminService for Admin {
                 let text = "this cluster is running; only a restored member accepts a recovery";
                 return Err(status(Code::FailedPrecondition, "NOT_RESTORED", text, &[]));
             }
+            has_enough_voters(&voters, &former, &wanted)?;
             keeps_holders(view, &former, &wanted)?;
             keeps_layouts(view, &cluster, &wanted)?;
             if wanted.open_registration && !former.open_registration {
@@ -395,6 +406,18 @@ fn signature(signature: &pb::AdministratorSignature) -> Option<(PublicKey, Signa
 
 fn in_force(view: &View) -> Result<Descriptor, Status> {
     latest_descriptor(view).map_err(store_failed)?.ok_or_else(no_cluster)
+}
+
+/// A new member follows only a leader that half of the others follow, so two that are added to a group of one would wait for
+/// each other indefinitely.
+fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> Result<(), Status> {
+    let voting = next.members.iter().filter(|member| voters.contains(&member.id.as_u64())).count();
+    if next.members.len() <= former.members.len() || 2 * voting >= next.members.len() {
+        return Ok(());
+    }
+    let text =
+        "too few members vote yet; wait until `coffer member list` shows no learner, and try again";
+    Err(status(Code::FailedPrecondition, "CATCHING_UP", text, &[]))
 }
 
 /// A storage node that some layout still gives chunks to has to stay, or they would be out of reach. One that

@@ -83,7 +83,7 @@ impl Office {
 }
 
 /// Goal: a descriptor that would put chunks or layouts out of reach is refused. Method: one leaves out a node
-/// that has a share, one the administrator who signed the layout; one that leaves both alone is taken.
+/// that has a share, one the administrator who signed the layout, and one adds more members than vote.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_descriptor_that_would_lose_something_is_refused() {
     let mut office = Office::opened().await;
@@ -93,6 +93,12 @@ async fn a_descriptor_that_would_lose_something_is_refused() {
     let successor = Key::of("another administrator").public_key();
     let answer = office.descriptor(|next| next.administrators = vec![successor]).await;
     office.check_refused(before, answer, Code::FailedPrecondition, "LAYOUT_UNSIGNED").await;
+    let mut crowd = Vec::new();
+    for _ in 0..=office.group.latest.members.len() {
+        crowd.push(office.group.new_member().await);
+    }
+    let answer = office.descriptor(|next| next.members.extend(crowd)).await;
+    office.check_refused(before, answer, Code::FailedPrecondition, "CATCHING_UP").await;
     let joined = office.descriptor(|next| next.administrators.push(successor)).await.unwrap();
     assert_eq!(joined, before + 1);
     office.group.stop_all().await;

@@ -4,7 +4,6 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
-use coffer_proto::v1::GetStatusResponse;
 
 use crate::command::admin::accept::{AcceptArgs, accept};
 use crate::command::admin::nodes::find_waiting;
@@ -183,14 +182,12 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         }
     };
     if lost.is_none() {
-        // A new member follows only a leader that half of the others follow. Two added to a group of one would wait for each other.
-        let has_room = |status: &GetStatusResponse| {
-            2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
-        };
-        ensure!(
-            has_room(&operator.wait_until(has_room).await?),
-            "too few members vote yet; wait until `coffer member list` shows no learner, and try again"
-        );
+        // The cluster rejects a new member until most of the present ones vote.
+        operator
+            .wait_until(|status| {
+                2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
+            })
+            .await?;
     }
     let id = new.as_ref().map(|member| member.id);
     operator
