@@ -31,7 +31,8 @@ use crate::types::error::ClientError;
 pub struct Administration {
     cluster: ClusterId,
     followed: Followed,
-    successors: Vec<Vec<u8>>,
+    pinned: Pinned,
+    state_dir: StateDir,
     transport: GatewayTransport,
 }
 
@@ -61,7 +62,8 @@ impl Administration {
             cluster: pinned.cluster,
             followed: pinned.followed()?,
             transport: pinned.gateway()?,
-            successors: pinned.successors,
+            pinned,
+            state_dir: state_dir.clone(),
         })
     }
 
@@ -81,7 +83,7 @@ impl Administration {
 
     /// The signed descriptors after the first: what a new process is given along with that.
     pub fn successors(&self) -> &[Vec<u8>] {
-        &self.successors
+        &self.pinned.successors
     }
 
     /// The state of the cluster.
@@ -189,13 +191,13 @@ impl Administration {
         }
     }
 
-    /// Takes up the descriptors that came since.
+    /// Follows and pins later descriptors, so that this machine can hand them to a restored member.
     async fn follow(&mut self) -> Result<(), ClientError> {
         let known = self.descriptor().clone();
         let (_, more) = later(&self.transport, &self.cluster, known).await?;
         self.followed.follow(&self.cluster, &more)?;
-        self.successors.extend(more);
-        Ok(())
+        self.pinned.successors.extend(more);
+        self.pinned.save(&self.state_dir)
     }
 
     async fn present(&self) -> Result<Now, ClientError> {

@@ -11,7 +11,7 @@ use coffer_proto::v1 as pb;
 
 use super::Administration;
 use crate::local::changes::ChangeLog;
-use crate::local::state_dir::StateDir;
+
 use crate::local::timeline;
 use crate::session::Session;
 use crate::transport::pinning::known_clusters;
@@ -106,16 +106,14 @@ impl Session {
 
 impl Administration {
     /// Gives a restored member the descriptors after `known_number` that this machine knows, and adopts later ones from it.
-    pub async fn exchange_descriptors(
-        &mut self,
-        known_number: u64,
-        state_dir: &StateDir,
-    ) -> Result<(), ClientError> {
+    pub async fn exchange_descriptors(&mut self, known_number: u64) -> Result<(), ClientError> {
         // Pins are kept per address, and a rebuilt cluster may have new ones.
-        let pins = known_clusters(state_dir).into_iter().filter(|pin| pin.cluster == self.cluster);
-        let chains =
-            pins.map(|pin| pin.successors).filter(|chain| chain.starts_with(&self.successors));
-        let longest = chains.max_by_key(Vec::len).unwrap_or_else(|| self.successors.clone());
+        let pins =
+            known_clusters(&self.state_dir).into_iter().filter(|pin| pin.cluster == self.cluster);
+        let chains = pins
+            .map(|pin| pin.successors)
+            .filter(|chain| chain.starts_with(&self.pinned.successors));
+        let longest = chains.max_by_key(Vec::len).unwrap_or_else(|| self.pinned.successors.clone());
         for signed in &longest {
             let descriptor: SignedDescriptor = decode("cluster descriptor", signed)?;
             if decode::<Descriptor>("cluster descriptor", &descriptor.bytes)?.number > known_number

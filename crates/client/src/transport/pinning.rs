@@ -161,12 +161,16 @@ impl Pinned {
         }
         let server = endpoint.server.clone();
         let met = Self { cluster, server, server_name, authorities, descriptor, successors };
-        if let Some(path) = &path {
-            make_parent(path)?;
-            write_atomically(path, &encode(&(FORMAT, &met)), PRIVATE_FILE)
-                .map_err(|error| ClientError::local("write", path, error))?;
-        }
+        met.save(state_dir)?;
         Ok(met)
+    }
+
+    /// Replaces the pin of this address.
+    pub(crate) fn save(&self, state_dir: &StateDir) -> Result<(), ClientError> {
+        let Some(path) = pin_path(state_dir, &self.server) else { return Ok(()) };
+        make_parent(&path)?;
+        write_atomically(&path, &encode(&(FORMAT, self)), PRIVATE_FILE)
+            .map_err(|error| ClientError::local("write", &path, error))
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::IsTerminal as _;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, bail, ensure};
-use coffer_client::{ClientError, StateDir};
+use coffer_client::ClientError;
 use coffer_model::descriptor::{Member, StorageNode};
 use coffer_model::layout::REPLICAS_DURABLE;
 use coffer_model::recovery::{Recovery, restore_code};
@@ -158,7 +158,7 @@ impl Operator<'_> {
                 "no restored member is waiting: the cluster has a running metadata group. See `coffer status`"
             );
         }
-        self.cluster.exchange_descriptors(first.descriptor_number, &StateDir::standard()?).await?;
+        self.cluster.exchange_descriptors(first.descriptor_number).await?;
         self.told("waiting for the storage nodes to report");
         let is_ready = |status: &GetStatusResponse| {
             let lacking =
@@ -167,7 +167,7 @@ impl Operator<'_> {
                 && status.waiting_nodes.len() >= lacking
         };
         let mut status = self.wait_until(is_ready).await?;
-        self.cluster.exchange_descriptors(status.descriptor_number, &StateDir::standard()?).await?;
+        self.cluster.exchange_descriptors(status.descriptor_number).await?;
         let restored = status
             .restored_member
             .take()
