@@ -51,6 +51,7 @@ use crate::transport::{Answer, Credentials, PeersTransport, Transport};
 use crate::types::clock::LogClock;
 
 pub(crate) mod peers;
+mod recovery;
 mod retention;
 pub(crate) mod signing;
 
@@ -110,6 +111,8 @@ struct State {
     tables: MemoryTables,
     chunks: BTreeMap<ChunkId, Bytes>,
     snapshots: BTreeMap<u64, MemoryTables>,
+    /// The signed descriptors after the first.
+    successors: Vec<Vec<u8>>,
 }
 
 impl FakeCluster {
@@ -176,6 +179,7 @@ impl FakeCluster {
                 tables: MemoryTables::default(),
                 chunks: BTreeMap::new(),
                 snapshots: BTreeMap::new(),
+                successors: Vec::new(),
             }),
             calls: Mutex::default(),
             chunk_bytes: AtomicU64::new(0),
@@ -253,7 +257,7 @@ impl FakeCluster {
             server_name: "gateway".to_owned(),
             authorities: Vec::new(),
             descriptor: self.descriptor.clone(),
-            successors: Vec::new(),
+            successors: self.state().successors.clone(),
         }
     }
 
@@ -1082,9 +1086,18 @@ impl Transport for FakeCluster {
         unused()
     }
 
-    fn get_descriptor(&self, _: pb::GetDescriptorRequest) -> Answer<'_, pb::GetDescriptorResponse> {
-        // There is none after the first.
-        Box::pin(async { Ok(pb::GetDescriptorResponse::default()) })
+    fn get_descriptor(
+        &self,
+        request: pb::GetDescriptorRequest,
+    ) -> Answer<'_, pb::GetDescriptorResponse> {
+        let later = self
+            .state()
+            .successors
+            .clone()
+            .into_iter()
+            .skip(request.known_number.try_into().unwrap());
+        let successors = later.map(Bytes::from).collect();
+        Box::pin(async { Ok(pb::GetDescriptorResponse { successors, ..Default::default() }) })
     }
 
     fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {

@@ -28,10 +28,11 @@ impl FakeCluster {
         }
     }
 
-    /// The administrator's first order.
+    /// The administrator's next order.
     pub(crate) fn order(&self, what: Decision) {
+        let number = query::policy(&self.state().tables).unwrap().order_number + 1;
         let (order, signatures) =
-            Order { number: 1, what }.sign(&self.cluster, &[&self.administrator]);
+            Order { number, what }.sign(&self.cluster, &[&self.administrator]);
         self.apply(Command::System(SystemOp::Order { order, signatures }));
     }
 

@@ -131,9 +131,10 @@ impl FakeCluster {
             let proof = self.leaves().consistency(request.since, head.size);
             reply.consistency = proof.unwrap().concat().into();
         }
+        let descriptor = self.state().successors.len() as u64;
         reply.statement = self.sign(Statement {
             member: MemberId::from_u64(member),
-            descriptor: 0,
+            descriptor,
             format: ANSWER_FORMAT,
             unchecked_from: None,
             head,
@@ -207,7 +208,7 @@ impl FakeCluster {
         if size == current.size {
             current
         } else {
-            LogHead::new(size, self.leaves().root_at(size).unwrap())
+            LogHead { size, root: self.leaves().root_at(size).unwrap(), ..current }
         }
     }
 

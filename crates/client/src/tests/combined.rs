@@ -38,7 +38,7 @@ fn setting(name: &str, default: u64) -> u64 {
     env::var(name).map_or(default, |value| value.parse().unwrap())
 }
 
-/// Proves S15, S16, S53, S56, S57, S58, S61, S62, S63, S64, S66, S74 of docs/semantics.md.
+/// Proves S15, S16, S53, S56, S57, S58, S61, S62, S63, S64, S66, S74, S81 of docs/semantics.md.
 #[test]
 #[expect(clippy::print_stderr, reason = "a long run reports each failure at once")]
 fn random_scripts_match_the_model() {

@@ -26,6 +26,7 @@ use crate::{
 pub(super) struct Cluster {
     servers: Arc<FakeCluster>,
     users: BTreeMap<Name, TestUser>,
+    machines: BTreeMap<Name, StateDir>,
     pub(super) sessions: BTreeMap<Name, Session>,
     /// The revision at each of the model's times.
     pub(super) revisions: Vec<u64>,
@@ -43,8 +44,8 @@ pub(super) fn principal(name: Name) -> UserName {
 impl Cluster {
     pub(super) async fn start() -> Self {
         let (servers, dir) = (FakeCluster::start_signing(), tempfile::tempdir().unwrap());
-        let (users, sessions, revisions) = Default::default();
-        let mut cluster = Self { servers, users, sessions, revisions, dir };
+        let (users, machines, sessions, revisions) = Default::default();
+        let mut cluster = Self { servers, users, machines, sessions, revisions, dir };
         for user in USERS {
             cluster.users.insert(user, cluster.servers.register(user).await);
             cluster.login(user).await;
@@ -74,6 +75,41 @@ impl Cluster {
     async fn login(&mut self, user: Name) {
         let state = StateDir::at(self.dir.path().join(format!("{user}-{}", self.revisions.len())));
         self.sessions.insert(user, self.servers.login(&self.users[user], &state).await);
+        self.machines.insert(user, state);
+    }
+
+    /// Each machine must list exactly its own lost changes, and raise no alarm.
+    async fn lose(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
+        let (backup, before) = (self.servers.snapshot(), self.losses().await?);
+        let result = Box::pin(self.call(history, step)).await;
+        let has_changed = result.is_ok() && self.servers.snapshot() != backup;
+        for session in self.sessions.values() {
+            session.verify(&remote(&[])).await?;
+            session.save_marks().await?;
+        }
+        self.servers.recover(&backup);
+        for (user, machine) in &self.machines {
+            self.sessions.insert(user, self.servers.login(&self.users[user], machine).await);
+        }
+        for (user, count) in self.losses().await? {
+            let is_actor = user == step.user;
+            if (count > before[user]) != (is_actor && has_changed) && !(is_actor && result.is_err())
+            {
+                return Err(ClientError::tampered(format!(
+                    "{user} lists {count} lost changes, and {} before",
+                    before[user]
+                )));
+            }
+        }
+        result
+    }
+
+    async fn losses(&self) -> Result<BTreeMap<Name, usize>, ClientError> {
+        let mut counts = BTreeMap::new();
+        for (user, session) in &self.sessions {
+            counts.insert(*user, session.losses().await?.map_or(0, |losses| losses.changes.len()));
+        }
+        Ok(counts)
     }
 
     async fn set_rule(&self, user: Name, path: &[Name], rule: &str) -> Result<(), ClientError> {
@@ -219,6 +255,7 @@ impl Cluster {
                 }
                 Ok(())
             }
+            Operation::Lose(lost) => self.lose(history, lost).await,
             Operation::Login => {
                 self.login(step.user).await;
                 Ok(())

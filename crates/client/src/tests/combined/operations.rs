@@ -37,6 +37,10 @@ pub(super) const TEMPLATES: &[(usize, &str)] = &[
     (2, "purge ITEM"),
     (2, "keep FOLDER"),
     (3, "login"),
+    (1, "lose mv ITEM NEW"),
+    (1, "lose put ITEM"),
+    (1, "lose unshare ITEM PRINCIPAL"),
+    (1, "lose remove GROUP USER"),
     (2, "check"),
     (3, "past MOMENT"),
 ];
@@ -84,6 +88,8 @@ pub(super) enum Operation {
     /// Gives every home a rule that keeps the state after every fourth step, and lets the retention period pass. Only checks
     /// can follow.
     Expire,
+    /// Runs a step, and restores the cluster from a backup taken before it. Everybody logs in again.
+    Lose(Box<Step>),
     /// Continues on a new machine.
     Login,
     /// Compares everything the user sees with the model.
@@ -146,6 +152,7 @@ impl Step {
             ["purge", at] => Operation::Purge(path(at)),
             ["keep", at] => Operation::Keep(path(at)),
             ["expire"] => Operation::Expire,
+            ["lose", ..] => Operation::Lose(Box::new(Self::parse(&line.replacen(" lose", "", 1)))),
             ["login"] => Operation::Login,
             ["check"] => Operation::Check,
             ["past", step] => Operation::Past(after(step)),

@@ -108,6 +108,7 @@ impl Change<'_> {
                 self.open(path, Role::Reader)
                     .filter(|id| now.is_folder(*id) && now.owns(user, *id))?;
             }
+            Operation::Lose(lost) => return Some(predict(history, lost).0),
             Operation::Expire => self.state.is_expired = true,
             Operation::Login | Operation::Check | Operation::Past(_) => {}
         }

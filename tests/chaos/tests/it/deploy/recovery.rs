@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use coffer_chaos::garage::Garage;
 use coffer_chaos::mount::Mount;
 use coffer_chaos::{noise, wait_for};
+use jiff::Timestamp;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -195,6 +196,7 @@ fn code_of(restored: &Value) -> &str {
     restored["code"].as_str().unwrap()
 }
 
+/// Proves S80, S81 of docs/semantics.md.
 #[test]
 fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
     let mut machines = Machines::in_use();
@@ -217,6 +219,13 @@ fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
     });
     let token = runtime.block_on(api::register(&gateway, "carol"));
     runtime.block_on(api::put(&gateway, &token, "/carol/file", "kept")).unwrap();
+    let early = machines.json("admin", "status");
+    let early_s = early["log_time_ms"].as_u64().unwrap() / 1000 + 1;
+    wait_for("a later log time", || {
+        Ok((machines.json("admin", "status")["log_time_ms"].as_u64() > Some((early_s + 1) * 1000))
+            .then_some(()))
+    })
+    .unwrap();
     let mut files = machines.work();
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
     wait_for("the backup's port", || Ok(TcpStream::connect(&health).ok())).unwrap();
@@ -275,6 +284,11 @@ fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
     machines.fails(&restore, 10, "usable only with --until");
     machines.fails("backup verify backup", 10, "truncated");
     fs::write(&last, intact).unwrap();
+    machines.add_for_restore("q", first, first);
+    let until = Timestamp::from_second(early_s.try_into().unwrap()).unwrap();
+    let earlier =
+        machines.json("admin", &format!("{} --until {until}", restore.replace("lib-r", "lib-q")));
+    assert_eq!(earlier["inodes"].as_u64().unwrap(), early["inodes"]);
     let restored = machines.json("admin", &restore);
     machines.start_server("r", "metadata");
 
@@ -329,6 +343,7 @@ fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
     assert_eq!(verified["sets"][1]["last"]["revision"], copied["revision"], "{verified}");
 }
 
+/// Proves S80 of docs/semantics.md.
 #[test]
 fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     let mut machines = Machines::in_use();
@@ -348,9 +363,8 @@ fn a_cluster_is_rebuilt_on_empty_machines_from_a_bucket() {
     );
     assert_eq!(machines.json("admin", &backup)["chunks"], 0);
     machines.put("alice", "/alice/late", 6, 100);
-    // The backup lacks this descriptor. The administrator's machine pins it at its next command.
+    // Only the administrator's machine has this descriptor.
     machines.admin("cluster set registration invited");
-    machines.admin("admin list");
 
     machines.kill(None);
     NAMES.iter().for_each(|name| fs::remove_dir_all(machines.home(name)).unwrap());
@@ -418,6 +432,31 @@ fn the_one_surviving_member_continues_after_two_administrators_have_signed() {
     machines.kill(Some("metadata"));
     machines.start_server("one", "metadata");
     assert!(machines.bytes("alice", "cat /alice/after") == noise(2, 10));
+}
+
+#[test]
+fn a_pack_that_is_mostly_purged_is_rewritten_with_the_next_set() {
+    let machines = Machines::in_use();
+    let key = machines.ok("admin", "backup key backup.key");
+    let backup = format!("backup backup --chunks --keep 1m --to {} {CONFIG}", key.trim());
+    machines.admin("cluster set purge-hold 0s");
+    machines.put("alice", "/alice/purged", 1, 4 << 20);
+    machines.put("alice", "/alice/kept", 2, 1 << 20);
+    assert_eq!(machines.json("admin", &backup)["chunks"], 5);
+    machines.ok("alice", "rm /alice/purged");
+    machines.ok("alice", "purge --yes --trash /alice");
+    // The shortest `--keep`.
+    std::thread::sleep(Duration::from_secs(60));
+    let second = machines.json("admin", &backup);
+    assert_eq!((&second["new_set"], &second["chunks"]), (&json!(true), &json!(1)), "{second}");
+    let uploaded =
+        machines.json("admin", &format!("backup restore-chunks backup --key backup.key {CONFIG}"));
+    assert_eq!(uploaded["lost_chunks"], 0);
+    let verified = machines.json("admin", "backup verify backup --key backup.key");
+    assert!(
+        verified["sets"][0]["with_chunks"].is_object(),
+        "the first set keeps its pack: {verified}"
+    );
 }
 
 /// The fixture has a state, changes and a pack in format 1, with their key and the login secret.
