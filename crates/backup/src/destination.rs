@@ -33,6 +33,8 @@ const CREDENTIALS: [&str; 5] = [
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub(crate) store: Arc<dyn ObjectStore>,
+    /// For messages.
+    pub(crate) name: String,
     dir: Option<PathBuf>,
 }
 
@@ -47,6 +49,7 @@ impl Destination {
             let store = LocalFileSystem::new_with_prefix(&dir).map_err(storage("open"))?;
             return Ok(Self {
                 store: Arc::new(store.with_fsync(true).with_automatic_cleanup(true)),
+                name: dir.display().to_string(),
                 dir: Some(dir),
             });
         };
@@ -58,7 +61,11 @@ impl Destination {
         }
         let prefix = object_store::path::Path::parse(prefix)
             .map_err(|error| BackupError::Destination(error.to_string()))?;
-        Ok(Self { store: Arc::new(PrefixStore::new(bucket_store(bucket)?, prefix)), dir: None })
+        Ok(Self {
+            store: Arc::new(PrefixStore::new(bucket_store(bucket)?, prefix)),
+            name: place.trim().to_owned(),
+            dir: None,
+        })
     }
 
     pub(crate) async fn remove(&self, name: &object_store::path::Path) -> Result<(), BackupError> {

@@ -117,6 +117,7 @@ impl Job {
             .expect("the names are valid and are registered once");
         let mut sets = Sets::open(&self.cluster, &self.author, self.options.keep).await?;
         health.set_serving().await;
+        tracing::info!(destination = self.author.destination.name, "following the cluster");
         let (stored, current) = watch::channel(None);
         let metadata = async {
             let (mut rounds, mut failures) = (interval(ROUND_EVERY), Failures::of("metadata"));

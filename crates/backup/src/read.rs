@@ -102,7 +102,10 @@ impl Backup {
     ) -> Result<Self, BackupError> {
         let catalog = Catalog::list(&destination).await?;
         if catalog.sets.is_empty() {
-            return Err(BackupError::NotFound("there is no backup in that place".to_owned()));
+            return Err(BackupError::NotFound(format!(
+                "there is no backup in {}",
+                destination.name
+            )));
         }
         Ok(Self { destination, catalog, secret })
     }

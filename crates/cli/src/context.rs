@@ -15,7 +15,7 @@ use serde_json::Value;
 
 use self::login::StayLoggedIn;
 use crate::ui::args::Global;
-use crate::ui::output::{self, bytes_text, time_text};
+use crate::ui::output::{self, bytes_text, until_purged_text};
 
 /// Where a command is run.
 pub(crate) struct Console {
@@ -218,10 +218,9 @@ pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<
 fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     let allowed = usage.quota_bytes.map_or_else(|| "no limit".to_owned(), bytes_text);
     format!(
-        "{files} use {} of {allowed}, and this write would exceed the quota; deleted files count until they are \
-         purged, {} after deletion; `coffer purge` frees space sooner",
+        "{files} use {} of {allowed}, and this write would exceed the quota; {}; `coffer purge` frees space sooner",
         bytes_text(usage.used_bytes),
-        time_text(retention_ms)
+        until_purged_text(retention_ms)
     )
 }
 

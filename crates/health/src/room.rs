@@ -1,5 +1,6 @@
 //! How much room is left: on the volumes of all processes, and for chunks.
 
+use coffer_model::recovery::RETENTION_SUSPENDED_MS;
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 use coffer_service::config::units::size_text;
 
@@ -142,6 +143,7 @@ pub fn way_to_room(retention_ms: u64) -> String {
 fn ways_without_volume(retention_ms: u64) -> String {
     let when = match retention_ms {
         0 => "later".to_owned(),
+        RETENTION_SUSPENDED_MS => "once purging is resumed".to_owned(),
         _ => format!("{} later", span_text(retention_ms)),
     };
     format!("add a storage node (`coffer node add`), or delete files, which frees space {when}")

@@ -16,6 +16,7 @@ use coffer_client::{
 use coffer_model::id::PrincipalId;
 use coffer_model::name::UserName;
 use coffer_model::object::Kind;
+use coffer_model::recovery::RETENTION_SUSPENDED_MS;
 use coffer_model::text;
 use coffer_model::time::utc_text;
 pub(crate) use coffer_service::config::units::size_text;
@@ -170,6 +171,15 @@ pub(crate) fn asked(question: &str) -> io::Result<bool> {
     let mut answer = String::new();
     io::stdin().lock().take(ANSWER_BYTES_MAX).read_line(&mut answer)?;
     Ok(matches!(answer.trim(), "y" | "yes"))
+}
+
+/// How long deleted files count towards a quota.
+pub(crate) fn until_purged_text(retention_ms: u64) -> String {
+    let when = match retention_ms {
+        RETENTION_SUSPENDED_MS => "which is suspended since a restore".to_owned(),
+        ms => format!("{} after deletion", time_text(ms)),
+    };
+    format!("deleted files count until they are purged, {when}")
 }
 
 /// A time as the commands take it, in the largest unit that leaves nothing over.

@@ -8,7 +8,7 @@ use coffer_model::name::RemotePath;
 use serde_json::json;
 
 use crate::context::Console;
-use crate::ui::output::{bytes_text, time_text};
+use crate::ui::output::{bytes_text, until_purged_text};
 use crate::ui::path::user;
 
 /// How long history is measured. `du --versions` has no limit.
@@ -69,10 +69,7 @@ fn quota_table(
     lines.extend([
         row("entries", &usage.used_inodes.to_string(), "no limit"),
         row("rows", &usage.used_rows.to_string(), "no limit"),
-        format!(
-            "deleted files count until they are purged, {} after deletion",
-            time_text(retention_ms)
-        ),
+        until_purged_text(retention_ms),
         "`coffer du --versions` shows where history takes space, and `coffer purge` frees it"
             .to_owned(),
     ]);

@@ -259,8 +259,8 @@ pub(super) fn find_waiting(
             "several waiting {what}s are named {name}; find the ID in the {kind}'s log and pass that instead"
         ),
         (None, _) => bail!(
-            "no {what} named {name} is waiting; see `coffer {kind} list`. For a machine from `coffer cluster \
-             add-machine`, pass --dir with the cluster directory"
+            "no {what} named {name} is waiting; `coffer {kind} list` shows whether it has been added. For a machine from \
+             `coffer cluster add-machine`, pass --dir with the cluster directory"
         ),
     }
 }

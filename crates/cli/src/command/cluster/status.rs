@@ -111,7 +111,11 @@ impl Console {
     pub(crate) async fn member_list(&self) -> Result<()> {
         let status = self.cluster_status().await?;
         let waiting = status.waiting_members.iter().map(|member| waiting_line(member, "member"));
-        let lines: Vec<String> = status.members.iter().map(member_line).chain(waiting).collect();
+        let restored = status.restored_member.iter().map(|it| {
+            format!("{}  {:<21} restored; waiting for `coffer member accept`", it.id, it.address)
+        });
+        let lines: Vec<String> =
+            restored.chain(status.members.iter().map(member_line)).chain(waiting).collect();
         self.show(&status.members.iter().map(member_json).collect(), &lines.join("\n"));
         Ok(())
     }
