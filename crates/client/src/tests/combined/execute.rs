@@ -62,7 +62,10 @@ impl Cluster {
         // The cached share list expires by the wall clock, which would make runs differ.
         self.sessions[step.user].metadata.forget_shares();
         self.servers.tick(START_MS + 1000 * history.states.len() as u64);
-        let result = self.call(history, step).await;
+        let result = match &step.operation {
+            Operation::Lose(lost) => Box::pin(self.lose(history, lost)).await,
+            _ => Box::pin(self.call(history, step)).await,
+        };
         self.note_revision(step.user).await;
         result
     }
@@ -255,7 +258,7 @@ impl Cluster {
                 }
                 Ok(())
             }
-            Operation::Lose(lost) => self.lose(history, lost).await,
+            Operation::Lose(_) => unreachable!("a lost step is an ordinary one"),
             Operation::Login => {
                 self.login(step.user).await;
                 Ok(())
