@@ -417,7 +417,7 @@ fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> 
     }
     let text =
         "too few members vote yet; wait until `coffer member list` shows no learner, and try again";
-    Err(status(Code::FailedPrecondition, "CATCHING_UP", text, &[]))
+    Err(status(Code::Aborted, "CATCHING_UP", text, &[]))
 }
 
 /// A storage node that some layout still gives chunks to has to stay, or they would be out of reach. One that

@@ -98,7 +98,7 @@ async fn a_descriptor_that_would_lose_something_is_refused() {
         crowd.push(office.group.new_member().await);
     }
     let answer = office.descriptor(|next| next.members.extend(crowd)).await;
-    office.check_refused(before, answer, Code::FailedPrecondition, "CATCHING_UP").await;
+    office.check_refused(before, answer, Code::Aborted, "CATCHING_UP").await;
     let joined = office.descriptor(|next| next.administrators.push(successor)).await.unwrap();
     assert_eq!(joined, before + 1);
     office.group.stop_all().await;
