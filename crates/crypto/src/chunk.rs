@@ -10,7 +10,6 @@
 //! same write seals the same bytes again, and other bytes get other keys. The commitment binds the
 //! ciphertext to one key, and is checked before anything is decrypted.
 
-use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use borsh::BorshSerialize;
 use coffer_model::SUITE;
 use coffer_model::chunk::{SEALED_BYTES_MAX, SealedChunk};
@@ -20,6 +19,7 @@ use subtle::ConstantTimeEq;
 use zeroize::{Zeroize, Zeroizing};
 
 use crate::error::CryptoError;
+use crate::gcm::{Gcm, TAG_BYTES};
 use crate::keys::{FileKey, Label, expand};
 use crate::plaintext::Plaintext;
 
@@ -30,7 +30,6 @@ const SALT_BYTES: usize = 24;
 const COMMITMENT_BYTES: usize = 32;
 const HEADER_BYTES: usize = SALT_BYTES + COMMITMENT_BYTES;
 const FRAME_BYTES: usize = 16_384;
-const TAG_BYTES: usize = 16;
 const SEALED_FRAME_BYTES: usize = FRAME_BYTES + TAG_BYTES;
 
 /// Where a chunk belongs. Not its version: an upload that lost its race seals nothing twice.
@@ -92,8 +91,7 @@ fn salt(key: &[u8; 32], context: &[u8], plaintext: &[u8]) -> [u8; SALT_BYTES] {
 
 /// The keys of one message.
 struct MessageKeys {
-    // Its one use is here, where every frame has a nonce of its own.
-    cipher: LessSafeKey,
+    cipher_key: Zeroizing<[u8; 32]>,
     nonce: [u8; 12],
     commitment: [u8; COMMITMENT_BYTES],
 }
@@ -106,21 +104,19 @@ impl MessageKeys {
         let (cipher_key, rest) = derived.split_first_chunk::<32>().expect("76 bytes begin with 32");
         let (nonce, commitment) = rest.split_first_chunk::<12>().expect("44 bytes begin with 12");
         Self {
-            cipher: LessSafeKey::new(
-                UnboundKey::new(&AES_256_GCM, cipher_key).expect("the key has 32 bytes"),
-            ),
+            cipher_key: Zeroizing::new(*cipher_key),
             nonce: *nonce,
             commitment: commitment.try_into().expect("32 bytes are left"),
         }
     }
 
     /// The base nonce XOR the frame's number, big-endian.
-    fn nonce(&self, frame: u64) -> Nonce {
+    fn nonce(&self, frame: u64) -> [u8; 12] {
         let mut nonce = self.nonce;
         for (byte, counter) in nonce[4..].iter_mut().zip(frame.to_be_bytes()) {
             *byte ^= counter;
         }
-        Nonce::assume_unique_for_key(nonce)
+        nonce
     }
 }
 
@@ -132,6 +128,7 @@ pub(crate) fn seal_message(
     plaintext: &[u8],
 ) -> Vec<u8> {
     let keys = MessageKeys::derive(key, context, salt);
+    let cipher = Gcm::new(&keys.cipher_key, plaintext.len());
     let mut sealed = Vec::with_capacity(sealed_len(plaintext.len()));
     sealed.extend_from_slice(salt);
     sealed.extend_from_slice(&keys.commitment);
@@ -141,11 +138,8 @@ pub(crate) fn seal_message(
     for (frame, content) in (0u64..).zip(frames.chain([last])) {
         let start = sealed.len();
         sealed.extend_from_slice(content);
-        let tag = keys
-            .cipher
-            .seal_in_place_separate_tag(keys.nonce(frame), Aad::empty(), &mut sealed[start..])
-            .expect("a frame is far shorter than what AES-GCM takes");
-        sealed.extend_from_slice(tag.as_ref());
+        let tag = cipher.encrypt(keys.nonce(frame), &mut sealed[start..]);
+        sealed.extend_from_slice(&tag);
     }
     sealed
 }
@@ -163,16 +157,14 @@ pub(crate) fn open_message(
     if !bool::from(keys.commitment.ct_eq(commitment)) {
         return Err(CryptoError::Tampered);
     }
+    let cipher = Gcm::new(&keys.cipher_key, frames.len());
     let frames = frames.chunks_exact(SEALED_FRAME_BYTES);
     let last = frames.remainder();
     let mut plaintext = Plaintext::with_capacity(frames.len() * FRAME_BYTES + last.len());
     for (frame, content) in (0u64..).zip(frames.chain([last])) {
         let (content, tag) =
             content.split_last_chunk::<TAG_BYTES>().ok_or(CryptoError::Tampered)?;
-        let opened = plaintext.grow(content.len());
-        keys.cipher
-            .open_separate_gather(keys.nonce(frame), Aad::empty(), content, tag, opened)
-            .map_err(|_| CryptoError::Tampered)?;
+        cipher.decrypt(keys.nonce(frame), content, tag, plaintext.grow(content.len()))?;
     }
     Ok(plaintext)
 }

@@ -29,6 +29,7 @@ pub mod backup;
 pub mod chunk;
 pub mod content;
 pub mod error;
+mod gcm;
 pub mod hpke;
 pub mod keyring;
 pub mod keys;
