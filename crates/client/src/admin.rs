@@ -195,6 +195,9 @@ impl Administration {
     async fn follow(&mut self) -> Result<(), ClientError> {
         let known = self.descriptor().clone();
         let (_, more) = later(&self.transport, &self.cluster, known).await?;
+        if more.is_empty() {
+            return Ok(());
+        }
         self.followed.follow(&self.cluster, &more)?;
         self.pinned.successors.extend(more);
         self.pinned.save(&self.state_dir)

@@ -1,5 +1,5 @@
 //! AES-256-GCM without associated data, in two implementations that produce the same bytes. `aes-gcm` is written in Rust and
-//! zeroises its keys. AWS-LC is faster on long messages; `examples/ciphers.rs` measures by how much.
+//! zeroises its keys. AWS-LC is faster, which matters for long messages; `examples/ciphers.rs` measures by how much.
 
 use aes_gcm::aead::AeadInOut as _;
 use aes_gcm::aead::inout::InOutBuf;
@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use crate::error::CryptoError;
 
 pub(crate) const TAG_BYTES: usize = 16;
-/// From this length on, the cipher's speed shows beside the cost of a request.
+/// Shorter messages have a single frame.
 const BULK_BYTES_MIN: usize = 16 << 10;
 const SHORT_ENOUGH: &str = "a frame is far shorter than the limit of AES-GCM";
 

@@ -11,7 +11,6 @@ use coffer_proto::v1 as pb;
 
 use super::Administration;
 use crate::local::changes::ChangeLog;
-
 use crate::local::timeline;
 use crate::session::Session;
 use crate::transport::pinning::known_clusters;

@@ -4,6 +4,7 @@ use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
+use coffer_proto::v1::GetStatusResponse;
 
 use crate::command::admin::accept::{AcceptArgs, accept};
 use crate::command::admin::nodes::find_waiting;
@@ -182,12 +183,14 @@ pub(crate) async fn member(global: Global, command: MemberCommand) -> Result<()>
         }
     };
     if lost.is_none() {
-        // The cluster rejects a new member until most of the present ones vote.
-        operator
-            .wait_until(|status| {
-                2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
-            })
-            .await?;
+        // Two members added to a group of one would wait for each other, and earlier releases do not reject that.
+        let has_enough_voters = |status: &GetStatusResponse| {
+            2 * status.members.iter().filter(|it| it.voter).count() > status.members.len()
+        };
+        ensure!(
+            has_enough_voters(&operator.wait_until(has_enough_voters).await?),
+            "too few members vote yet; wait until `coffer member list` shows no learner, and try again"
+        );
     }
     let id = new.as_ref().map(|member| member.id);
     operator

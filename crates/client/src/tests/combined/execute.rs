@@ -81,7 +81,7 @@ impl Cluster {
         self.machines.insert(user, state);
     }
 
-    /// Each machine must list exactly its own lost changes, and raise no alarm.
+    /// Only the machine that made the change may list more lost changes, and none may raise an alarm.
     async fn lose(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
         let (backup, before) = (self.servers.snapshot(), self.losses().await?);
         let result = Box::pin(self.call(history, step)).await;
