@@ -9,15 +9,15 @@ use coffer_proto::v1::{
 
 mod copies;
 mod processes;
-mod room;
 pub mod samples;
+mod space;
 
 pub use copies::{Pace, Progress, copies};
 pub use processes::{
     CLOCKS_DIFFER_MS, Process, Role, ahead_text, certificates, clock, clock_finding, clocks,
     processes, span_text,
 };
-pub use room::{Room, capacities, room_of_all, room_of_node, volumes, way_to_room};
+pub use space::{Space, capacities, how_to_free_space, space_of_all, space_of_node, volumes};
 
 /// A member that lacks more log entries than this does not keep up.
 const BEHIND_MAX: u64 = 10_000;
@@ -174,7 +174,7 @@ fn way_out(fault: &str, retention_ms: u64) -> String {
     if tells(&["restart"]) {
         "check its disk, then restart it".to_owned()
     } else if tells(&["full", "capacity", "No space"]) {
-        format!("{}; writes resume automatically", way_to_room(retention_ms))
+        format!("{}; writes resume automatically", how_to_free_space(retention_ms))
     } else if tells(&["files"]) {
         "writes resume automatically; if this recurs, raise its open file limit (`LimitNOFILE=`, `ulimit -n`)"
             .to_owned()
@@ -289,7 +289,7 @@ pub fn report(status: GetStatusResponse) -> GetHealthResponse {
         description: what,
         remedy: fix,
     };
-    let (space, _) = room_of_all(&status);
+    let (space, _) = space_of_all(&status);
     GetHealthResponse {
         headline: headline(&status),
         issues: findings(&status).into_iter().map(issue).collect(),

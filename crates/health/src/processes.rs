@@ -1,5 +1,5 @@
 //! What processes say of themselves, whatever their role: how long their certificates count, and what their clocks
-//! say. (For their volumes see [`super::room`].)
+//! say. (For their volumes see [`super::space`].)
 
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::time::utc_text;

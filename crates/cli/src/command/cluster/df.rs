@@ -1,4 +1,4 @@
-//! `coffer df`: how much room there is for chunks, and on the volumes of metadata members.
+//! `coffer df`: how much space there is for chunks, and on the volumes of metadata members.
 
 use std::fmt::Display;
 
@@ -7,7 +7,7 @@ use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus};
 use serde_json::{Value, json};
 
 use crate::context::Console;
-use coffer_health::{self as health, Room};
+use coffer_health::{self as health, Space};
 
 pub(crate) async fn run(console: &Console) -> Result<()> {
     let status = console.cluster_status().await?;
@@ -17,13 +17,13 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
 
 fn value(status: &GetStatusResponse) -> Value {
     let node = |node: &NodeStatus| {
-        let room = health::room_of_node(node);
+        let space = health::space_of_node(node);
         json!({
             "id": node.id,
             "capacity_bytes": node.capacity_bytes,
             "used_bytes": node.used_bytes,
-            "room_bytes": room.map(|room| room.bytes),
-            "free_bytes": room.map(|room| room.free_bytes),
+            "room_bytes": space.map(|space| space.bytes),
+            "free_bytes": space.map(|space| space.free_bytes),
         })
     };
     let member = |member: &MemberStatus| {
@@ -45,7 +45,7 @@ fn table(status: &GetStatusResponse) -> String {
     let mut lines = vec![line("storage node", "MiB", "used", "free", "%")];
     lines.extend(status.nodes.iter().map(|node| {
         // Without a word of its volume, what it holds is all that is known.
-        row(&node.id, health::room_of_node(node), Some(node.used_bytes))
+        row(&node.id, health::space_of_node(node), Some(node.used_bytes))
     }));
     lines.push(line("metadata member", "MiB", "used", "free", "%"));
     lines.extend(status.members.iter().map(|member| row(&member.id, volume_of(member), None)));
@@ -54,21 +54,21 @@ fn table(status: &GetStatusResponse) -> String {
 }
 
 /// The volume of a member, with all that is on it.
-fn volume_of(member: &MemberStatus) -> Option<Room> {
+fn volume_of(member: &MemberStatus) -> Option<Space> {
     let process = member.process.filter(|process| process.volume_size_bytes > 0)?;
-    Some(Room { bytes: process.volume_size_bytes, free_bytes: process.volume_free_bytes })
+    Some(Space { bytes: process.volume_size_bytes, free_bytes: process.volume_free_bytes })
 }
 
-fn row(id: &str, room: Option<Room>, used: Option<u64>) -> String {
-    let used = room.map(|room| room.bytes.saturating_sub(room.free_bytes)).or(used);
-    let percent = room.and_then(|room| health::percent(used?, room.bytes));
+fn row(id: &str, space: Option<Space>, used: Option<u64>) -> String {
+    let used = space.map(|space| space.bytes.saturating_sub(space.free_bytes)).or(used);
+    let percent = space.and_then(|space| health::percent(used?, space.bytes));
     let mib = |bytes: Option<u64>| or_dash(bytes.map(|bytes| bytes >> 20));
     let percent = or_dash(percent.map(|percent| format!("{percent}%")));
     line(
         id,
-        &mib(room.map(|room| room.bytes)),
+        &mib(space.map(|space| space.bytes)),
         &mib(used),
-        &mib(room.map(|room| room.free_bytes)),
+        &mib(space.map(|space| space.free_bytes)),
         &percent,
     )
 }
@@ -86,10 +86,10 @@ mod tests {
     use super::*;
     use coffer_health::samples::{process, well};
 
-    /// Goal: the room is what volumes hold, and a disk of a member is shown as well. Method: one node on a volume that
+    /// Goal: the space is what volumes hold, and a disk of a member is shown as well. Method: one node on a volume that
     /// is smaller than it offers, one that tells nothing.
     #[test]
-    fn room_is_that_of_the_volumes() {
+    fn space_is_that_of_the_volumes() {
         let mut status = well();
         let node = &mut status.nodes[0];
         (node.capacity_bytes, node.used_bytes) = (1 << 40, 100 << 20);

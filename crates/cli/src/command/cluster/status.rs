@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::ui::args::PathArg;
 use crate::ui::output::{self, size_text};
-use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Room, span_text};
+use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Space, span_text};
 
 /// Between two looks, to see how fast something moves.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -210,7 +210,7 @@ impl Seen {
         }
         text += &self.progress();
         let sum = |of: fn(&NodeStatus) -> u64| status.nodes.iter().map(of).sum::<u64>();
-        let _ = write!(text, "\n\nspace     {}", room_text(status));
+        let _ = write!(text, "\n\nspace     {}", space_text(status));
         let (missing, bad) = (sum(|it| it.missing_chunks), sum(|it| it.quarantined_chunks));
         let surplus = sum(|it| it.surplus_chunks);
         let _ = write!(text, "\nreplicas  {missing} missing, {bad} corrupt, {surplus} surplus");
@@ -334,8 +334,8 @@ fn layout_text(status: &GetStatusResponse) -> String {
 }
 
 /// How full the storage nodes are together.
-fn room_text(status: &GetStatusResponse) -> String {
-    let (Room { bytes, free_bytes }, known) = health::room_of_all(status);
+fn space_text(status: &GetStatusResponse) -> String {
+    let (Space { bytes, free_bytes }, known) = health::space_of_all(status);
     let nodes = status.nodes.len();
     if known == 0 {
         return format!("unknown; {nodes} nodes do not report their capacity");
@@ -384,7 +384,7 @@ fn node_line(status: &GetStatusResponse, node: &NodeStatus) -> String {
         node.chunks,
         size_text(node.used_bytes)
     );
-    if let Some(Room { bytes, free_bytes }) = health::room_of_node(node) {
+    if let Some(Space { bytes, free_bytes }) = health::space_of_node(node) {
         let percent = health::percent(node.used_bytes, bytes).unwrap_or(0);
         let _ = write!(text, " ({percent}%), {} free", size_text(free_bytes));
     }
@@ -442,7 +442,7 @@ fn waiting_json(WaitingNode { id, public_key, address, zone }: &WaitingNode) -> 
 }
 
 fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {
-    let room = health::room_of_node(node);
+    let space = health::space_of_node(node);
     json!({
         "id": node.id,
         "address": node.address,
@@ -450,8 +450,8 @@ fn node_json(node: &NodeStatus, pace: Option<Pace>) -> Value {
         "reachable": node.reachable,
         "capacity_bytes": node.capacity_bytes,
         "used_bytes": node.used_bytes,
-        "room_bytes": room.map(|room| room.bytes),
-        "free_bytes": room.map(|room| room.free_bytes),
+        "room_bytes": space.map(|space| space.bytes),
+        "free_bytes": space.map(|space| space.free_bytes),
         "chunks": node.chunks,
         "missing_chunks": node.missing_chunks,
         "fault": node.fault,

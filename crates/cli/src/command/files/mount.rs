@@ -126,7 +126,7 @@ async fn watch(session: &Session, free_space: &FreeSpace) {
 
 async fn update_free_space(session: &Session, free_space: &FreeSpace) {
     if let Ok(Ok(status)) = timeout(STATUS_TIMEOUT, session.status()).await {
-        let (space, nodes) = health::room_of_all(&status);
+        let (space, nodes) = health::space_of_all(&status);
         free_space.set(space.free_bytes / nodes.clamp(1, REPLICAS.into()) as u64);
     }
 }

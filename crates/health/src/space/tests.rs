@@ -6,7 +6,7 @@ const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
 /// Goal: a volume is warned of before it is full, a small one as well, and a small one that is nearly empty is not.
-/// Method: size and free room; a storage node takes no more below 128 MiB.
+/// Method: size and free space; a storage node takes no more below 128 MiB.
 #[test]
 fn a_volume_is_warned_of_before_it_is_full() {
     use Level::{Problem, Warning};
@@ -92,21 +92,21 @@ fn what_a_node_offers_runs_out_as_well() {
     assert_eq!(capacities(&status), []);
 }
 
-/// Goal: room is what can be held. Method: capacity, use, and free room on a volume of 500.
+/// Goal: space is what can be held. Method: capacity, use, and free space on a volume of 500.
 #[test]
-fn room_is_what_can_be_held() {
-    let room = |bytes, free_bytes| Some(Room { bytes, free_bytes });
+fn space_is_what_can_be_held() {
+    let space = |bytes, free_bytes| Some(Space { bytes, free_bytes });
     let rows = [
-        (CAPACITY_NOT_SET, 100, Some(300), room(400, 300)),
-        (150, 100, Some(300), room(150, 50)),
-        (150, 100, None, room(150, 50)),
-        (90, 100, Some(300), room(100, 0)),
+        (CAPACITY_NOT_SET, 100, Some(300), space(400, 300)),
+        (150, 100, Some(300), space(150, 50)),
+        (150, 100, None, space(150, 50)),
+        (90, 100, Some(300), space(100, 0)),
         (CAPACITY_NOT_SET, 100, None, None),
         (0, 0, None, None),
     ];
     for (capacity_bytes, used_bytes, free, expected) in rows {
         let process = free.map(|free| process(500, free));
         let node = NodeStatus { capacity_bytes, used_bytes, process, ..NodeStatus::default() };
-        assert_eq!(room_of_node(&node), expected, "{node:?}");
+        assert_eq!(space_of_node(&node), expected, "{node:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! How much room is left: on the volumes of all processes, and for chunks.
+//! How much space is left: on the volumes of all processes, and for chunks.
 
 use coffer_model::recovery::RETENTION_SUSPENDED_MS;
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
@@ -7,7 +7,7 @@ use coffer_service::config::units::size_text;
 use super::processes::span_text;
 use super::{Finding, Level, Process, Role, listed, percent};
 
-/// Less free room than this part of a volume, in percent, is warned of.
+/// Less free space than this part of a volume, in percent, is warned of.
 const LOW_PERCENT: u64 = 15;
 /// With less than this it is about to be full.
 const VERY_LOW_PERCENT: u64 = 5;
@@ -20,32 +20,32 @@ const VERY_LOW_BYTES: u64 = 160 << 20;
 /// What a storage node offers where its configuration does not say. It says nothing of what its volume can hold.
 const CAPACITY_NOT_SET: u64 = 1 << 40;
 
-/// Room for chunks.
+/// Space for chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Room {
+pub struct Space {
     /// All that can be held, with what is there.
     pub bytes: u64,
     /// What is free.
     pub free_bytes: u64,
 }
 
-/// The room of a storage node: what it was told to offer, or what its volume can hold, if that is less. None if
+/// The space of a storage node: what it was told to offer, or what its volume can hold, if that is less. None if
 /// neither is known.
-pub fn room_of_node(node: &NodeStatus) -> Option<Room> {
+pub fn space_of_node(node: &NodeStatus) -> Option<Space> {
     let NodeStatus { capacity_bytes, used_bytes, process, .. } = node;
     let volume = process.filter(|process| process.volume_size_bytes > 0);
     let on_volume = volume.map(|volume| volume.volume_free_bytes);
     let is_set = ![0, CAPACITY_NOT_SET].contains(capacity_bytes);
     let of_capacity = is_set.then(|| capacity_bytes.saturating_sub(*used_bytes));
     let free_bytes = on_volume.into_iter().chain(of_capacity).min()?;
-    Some(Room { bytes: used_bytes.saturating_add(free_bytes), free_bytes })
+    Some(Space { bytes: used_bytes.saturating_add(free_bytes), free_bytes })
 }
 
-/// The room of all storage nodes together, and how many of them it is known of.
-pub fn room_of_all(status: &GetStatusResponse) -> (Room, usize) {
-    let rooms: Vec<Room> = status.nodes.iter().filter_map(room_of_node).collect();
-    let sum = |of: fn(&Room) -> u64| rooms.iter().map(of).fold(0, u64::saturating_add);
-    (Room { bytes: sum(|it| it.bytes), free_bytes: sum(|it| it.free_bytes) }, rooms.len())
+/// The space of all storage nodes together, and how many of them it is known of.
+pub fn space_of_all(status: &GetStatusResponse) -> (Space, usize) {
+    let spaces: Vec<Space> = status.nodes.iter().filter_map(space_of_node).collect();
+    let sum = |of: fn(&Space) -> u64| spaces.iter().map(of).fold(0, u64::saturating_add);
+    (Space { bytes: sum(|it| it.bytes), free_bytes: sum(|it| it.free_bytes) }, spaces.len())
 }
 
 /// Which volumes are nearly full. Processes of one machine whose volumes are of one size have the same one, as far
@@ -82,7 +82,7 @@ pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
         );
         let is = |role| of.iter().any(|process| process.role == role);
         let fix = if is(Role::Node) {
-            way_to_room(retention_ms)
+            how_to_free_space(retention_ms)
         } else if is(Role::Leader) || is(Role::Member) {
             "enlarge the volume or remove unrelated data from it; a member stops when its volume is full, and \
              deleting files in Coffer frees no space there"
@@ -135,8 +135,8 @@ pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// What gives a storage node room again.
-pub fn way_to_room(retention_ms: u64) -> String {
+/// How to free space on a storage node.
+pub fn how_to_free_space(retention_ms: u64) -> String {
     format!("enlarge its volume, or {}", ways_without_volume(retention_ms))
 }
 
