@@ -59,6 +59,7 @@ use crate::cluster::silence::Silence;
 use crate::config::{Config, Timing};
 use crate::context::MemberContext;
 use crate::member::metrics as figures;
+use crate::raft::confirmations::Confirmations;
 use crate::raft::leadership::{Heartbeats, Leadership};
 use crate::raft::network::{HigherVoteSender, Network};
 use crate::raft::proposer::{Batcher, Proposer};
@@ -301,7 +302,7 @@ impl Running {
         let (prepared, recent) = (machine.prepared(), machine.recent());
         let sent = Sent::default();
         let (higher_votes, votes) = HigherVoteSender::new();
-        let silence = Silence::default();
+        let (silence, confirmations) = (Silence::default(), Confirmations::default());
         let raft = Raft::new(
             group.me.as_u64(),
             Arc::new(raft_config(&config.timing, &group)),
@@ -311,6 +312,7 @@ impl Running {
                 sent: sent.clone(),
                 higher_votes,
                 silence: silence.clone(),
+                confirmations: confirmations.clone(),
             },
             log.clone(),
             machine,
@@ -344,7 +346,13 @@ impl Running {
         if is_upgraded {
             context.old_gateways.note();
         }
-        let reads = Reads::start(leadership.clone(), channels.clone(), Arc::clone(&store), &tasks);
+        let reads = Reads::start(
+            leadership.clone(),
+            channels.clone(),
+            Arc::clone(&store),
+            confirmations,
+            &tasks,
+        );
         let channels_of_clock = channels.clone();
         let batcher = Batcher {
             leadership,
@@ -715,15 +723,11 @@ async fn close(mut store: Arc<Store>) {
 }
 
 async fn raft_stopped(raft: &Raft) -> String {
-    let mut metrics = raft.metrics();
-    loop {
-        if let Err(error) = &metrics.borrow_and_update().running_state {
-            return error.to_string();
-        }
-        if metrics.changed().await.is_err() {
-            return "its task has ended".to_owned();
-        }
-    }
+    // Unlike the full metrics, these do not change with every message. Raft drops them when it ends.
+    let mut role = raft.server_metrics();
+    while role.changed().await.is_ok() {}
+    let error = raft.metrics().borrow().running_state.clone().err();
+    error.map_or_else(|| "its task has ended".to_owned(), |error| error.to_string())
 }
 
 fn raft_config(timing: &Timing, group: &Group) -> openraft::Config {

@@ -1,6 +1,7 @@
 //! This member's use of openraft: the network, proposals, linearizable reads, leadership and voting.
 
 pub(crate) mod appends;
+pub(crate) mod confirmations;
 pub(crate) mod divergence;
 pub(crate) mod leadership;
 pub(crate) mod network;

@@ -33,10 +33,13 @@ pub(super) struct Leading {
 
 impl Leading {
     pub(super) async fn watch(self, stop: CancellationToken) {
-        let mut metrics = self.context.leadership.raft.metrics();
+        let raft = &self.context.leadership.raft;
+        let (mut metrics, mut role) = (raft.metrics(), raft.server_metrics());
         let (mut formed, mut ready, mut last) = (false, false, None);
         loop {
-            metrics.borrow_and_update();
+            // Raft publishes the role first.
+            let announced = role.borrow_and_update().current_leader;
+            let is_current = metrics.borrow_and_update().current_leader == announced;
             let leader = self.context.leadership.leader();
             let leads = self.context.leadership.is_mine();
             self.nodes.set_leading(leads, Instant::now());
@@ -71,7 +74,9 @@ impl Leading {
             }
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = metrics.changed() => if changed.is_err() { return },
+                changed = role.changed() => if changed.is_err() { return },
+                // These change with every message.
+                changed = metrics.changed(), if !(ready && is_current) => if changed.is_err() { return },
                 () = tokio::time::sleep(LOOK_EVERY) => {}
             }
         }

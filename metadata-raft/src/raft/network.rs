@@ -32,6 +32,7 @@ use crate::cluster::group::Group;
 use crate::cluster::member_channels::MemberChannels;
 use crate::cluster::silence::Silence;
 use crate::raft::appends::Appends;
+use crate::raft::confirmations::{Confirmations, Round};
 use crate::storage::codec::{
     decode_append_answer, decode_vote, decode_vote_answer, encode_append, encode_vote_request,
 };
@@ -111,6 +112,7 @@ pub(crate) struct Network {
     pub(crate) sent: Sent,
     pub(crate) higher_votes: HigherVoteSender,
     pub(crate) silence: Silence,
+    pub(crate) confirmations: Confirmations,
 }
 
 /// The connection to one member.
@@ -123,6 +125,8 @@ pub(crate) struct Connection {
     silence: Silence,
     target: MemberId,
     appends: Appends,
+    /// The confirmation that this connection was probably made for.
+    round: Option<Arc<Round>>,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
@@ -137,6 +141,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             silence: self.silence.clone(),
             target: MemberId::from_u64(target),
             appends: Appends::default(),
+            round: self.confirmations.current(),
         }
     }
 }
@@ -243,6 +248,15 @@ impl RaftNetwork<TypeConfig> for Connection {
             );
             return Err(Unreachable::from(reason).into());
         }
+        let round = self.round.take().filter(|_| rpc.entries.is_empty());
+        if let Some(round) = &round
+            && !round.needs(self.target).await
+        {
+            return Err(NetworkError::from(AnyError::error(
+                "other members have confirmed the leader",
+            ))
+            .into());
+        }
         let client = self.client()?;
         let (channels, higher_votes) = (self.channels.clone(), self.higher_votes.clone());
         let (target, me) = (self.target, self.group.me);
@@ -263,7 +277,9 @@ impl RaftNetwork<TypeConfig> for Connection {
                 Ok(answer)
             }
         };
-        self.appends.send(rpc, send).await.map_err(|status| unreachable(&status))
+        let answer = self.appends.send(rpc, send).await.map_err(|status| unreachable(&status))?;
+        round.inspect(|round| round.answered(target));
+        Ok(answer)
     }
 
     async fn vote(

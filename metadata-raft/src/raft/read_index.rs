@@ -18,6 +18,7 @@ use tonic::Code;
 use crate::cluster::member_channels::MemberChannels;
 #[cfg(test)]
 use crate::member::simulation::{Flaw, flawed};
+use crate::raft::confirmations::Confirmations;
 use crate::raft::leadership::Leadership;
 use crate::storage::store::{Store, View};
 
@@ -41,7 +42,11 @@ pub(crate) enum ReadError {
     Stopped,
 }
 
-type Ask = oneshot::Sender<Result<(), ReadError>>;
+struct Ask {
+    answer: oneshot::Sender<Result<(), ReadError>>,
+    /// Whether a follower waits. It learns what is committed by being asked to confirm.
+    is_for_follower: bool,
+}
 
 /// Where confirmed views of the state come from. Clones share confirmations and bounds.
 #[derive(Clone, Debug)]
@@ -72,11 +77,13 @@ impl Reads {
         leadership: Leadership,
         channels: MemberChannels,
         store: Arc<Store>,
+        confirmations: Confirmations,
         shutdown: &Shutdown,
     ) -> Self {
         let (asks, queue) = mpsc::channel(WAITING_MAX);
         let part = shutdown.clone();
-        let confirming = Confirming { leadership, channels, store: Arc::clone(&store) };
+        let confirming =
+            Confirming { leadership, channels, store: Arc::clone(&store), confirmations };
         shutdown.spawn("read index", async move {
             tokio::select! {
                 () = part.cancelled() => {}
@@ -108,8 +115,13 @@ impl Reads {
 
     /// Waits until the state here holds everything that was acknowledged to anybody before this call.
     pub(crate) async fn confirm(&self) -> Result<(), ReadError> {
-        let (ask, confirmed) = oneshot::channel();
-        self.asks.try_send(ask).map_err(|error| match error {
+        self.confirm_for(false).await
+    }
+
+    /// The same, for this member or for a follower.
+    pub(crate) async fn confirm_for(&self, is_for_follower: bool) -> Result<(), ReadError> {
+        let (answer, confirmed) = oneshot::channel();
+        self.asks.try_send(Ask { answer, is_for_follower }).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => ReadError::Busy,
             mpsc::error::TrySendError::Closed(_) => ReadError::Stopped,
         })?;
@@ -136,11 +148,12 @@ struct Confirming {
     leadership: Leadership,
     channels: MemberChannels,
     store: Arc<Store>,
+    confirmations: Confirmations,
 }
 
 impl Confirming {
     async fn run(self, mut queue: mpsc::Receiver<Ask>) {
-        let mut waiting = Vec::new();
+        let (mut waiting, mut fastest) = (Vec::new(), Vec::new());
         // Whoever asks while a confirmation is under way waits for the next one: this one may have
         // begun before a change that the asker has already been told of.
         while queue.recv_many(&mut waiting, WAITING_MAX).await > 0 {
@@ -159,11 +172,19 @@ impl Confirming {
                     None => Err(ReadError::NotLeader(None)),
                 }
             };
-            let result = timeout(CONFIRM_TIMEOUT, confirmed).await;
+            if waiting.iter().any(|ask| ask.is_for_follower) {
+                fastest.clear();
+            }
+            let result;
+            (result, fastest) =
+                self.confirmations.run(fastest, timeout(CONFIRM_TIMEOUT, confirmed)).await;
+            fastest.truncate(
+                self.leadership.raft.metrics().borrow().membership_config.voter_ids().count() / 2,
+            );
             let result = result.unwrap_or(Err(ReadError::Unconfirmed));
             for ask in waiting.drain(..) {
                 // Whoever asked may have gone.
-                let _ = ask.send(result);
+                let _ = ask.answer.send(result);
             }
         }
     }

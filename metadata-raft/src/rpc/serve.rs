@@ -472,7 +472,7 @@ impl MemberService for Internal {
         }
         // Reads elsewhere move log time as reads here do.
         self.proposer.nudge_tick();
-        self.reads.confirm().await.map_err(|error| self.context.read_refused(error))?;
+        self.reads.confirm_for(true).await.map_err(|error| self.context.read_refused(error))?;
         let applied = self.context.leadership.raft.metrics().borrow().last_applied;
         Ok(Response::new(pb::GetReadIndexResponse {
             applied_index: applied.map_or(0, |applied| applied.index),
