@@ -39,6 +39,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A leader that did not answer is asked first again after this long.
 const PREFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
+/// A leader that failed faster than this is cheap to ask again.
+const QUICK_FAILURE: Duration = Duration::from_millis(100);
 
 /// The reason where there is nobody to ask.
 const NO_MEMBER: &str = "NO_MEMBER";
@@ -68,9 +70,16 @@ impl First {
         self.at.load(Ordering::Relaxed)
     }
 
-    /// This one answered when those before it did not.
     fn answered(&self, at: usize) {
         self.at.store(at, Ordering::Relaxed);
+    }
+
+    /// This one answered after those before it had failed, which took `lost`.
+    fn failed_over(&self, at: usize, lost: Duration) {
+        self.answered(at);
+        if lost < QUICK_FAILURE {
+            self.forget();
+        }
     }
 
     /// This one leads, as of `now`. The same one is not preferred again at once: a leader that others can reach, but
@@ -86,7 +95,7 @@ impl First {
         }
     }
 
-    /// Others stand in these places now.
+    /// The leader is preferred again the next time that it is named.
     fn forget(&self) {
         *self.leader.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -171,8 +180,9 @@ impl Members {
             .iter()
             .position(|connection| preferred.is_some() && connection.id == preferred);
         let first = preferred.unwrap_or_else(|| self.first.at());
+        let began = Instant::now();
         for turn in 0..connections.len() {
-            let at = (first + turn) % connections.len();
+            let (at, lost) = ((first + turn) % connections.len(), began.elapsed());
             let answer = contained(call(channel(&connections[at]).clone())).await;
             match answer.map_err(|failure| relayed(&failure)) {
                 // Nobody there, no leader known, or no answer in time.
@@ -189,7 +199,7 @@ impl Members {
                 }
                 answer => {
                     if turn > 0 && preferred.is_none() {
-                        self.first.answered(at);
+                        self.first.failed_over(at, lost);
                     }
                     if answer.is_err() {
                         refused_elsewhere();
@@ -471,13 +481,16 @@ mod tests {
         let (first, began) = (First::default(), Instant::now());
         first.leads(1, "metadata-2:7000", began);
         assert_eq!(first.at(), 1);
-        first.answered(2);
+        first.failed_over(2, CALL_TIMEOUT);
         first.leads(1, "metadata-2:7000", began + PREFER_AGAIN_AFTER / 2);
         assert_eq!(first.at(), 2);
         first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER / 2);
         assert_eq!(first.at(), 0);
-        first.answered(2);
+        first.failed_over(2, CALL_TIMEOUT);
         first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
         assert_eq!(first.at(), 0);
+        first.failed_over(2, Duration::ZERO);
+        first.leads(0, "metadata-1:7000", began + PREFER_AGAIN_AFTER * 2);
+        assert_eq!(first.at(), 0, "a leader that was only starting is asked again");
     }
 }
