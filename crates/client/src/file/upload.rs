@@ -250,7 +250,7 @@ impl Session {
             path: &path,
         };
         let committed = self.put_content(target, content).await?;
-        if blocking(move || Ok(read.has_changed())).await? {
+        if !is_whole && blocking(move || Ok(read.has_changed())).await? {
             progress.noted(&path, Note::ChangedMeanwhile);
         }
         progress.done(&path);
