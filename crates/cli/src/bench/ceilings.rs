@@ -128,6 +128,7 @@ impl Ceilings {
                     (computed, "TLS and hashes".to_owned())
                 })
             }
+            "sync_local_walk" | "sync_unchanged" => None,
             "tree_put" => self.tree(self.put_straight()?),
             "tree_get" => self.tree(self.get_straight()?),
             _ => Some((self.get(CALL)? / CALLS_EACH, "2 calls each".to_owned())),

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, Silent};
+use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, Silent, SyncOptions};
 use coffer_model::name::RemotePath;
 use tokio::task::JoinSet;
 
@@ -25,6 +25,8 @@ const LISTED: u32 = 10_000;
 const ONE_CREATES_OF: u32 = 4;
 /// Bytes of the smallest and the largest file of the tree.
 const TREE_BYTES: (usize, usize) = (1 << 10, 64 << 10);
+/// The same for the tree that is synchronised. Only its metadata is compared.
+const SYNCED_BYTES: (usize, usize) = (1, 256);
 /// Files of the tree that share a directory.
 const TREE_FILES_PER_DIRECTORY: u32 = 100;
 
@@ -80,6 +82,10 @@ impl Works<'_> {
         if self.wants(&["tree"]) {
             output::remark("  a tree");
             self.tree().await?;
+        }
+        if self.wants(&["sync"]) {
+            output::remark("  an unchanged tree");
+            self.sync().await?;
         }
         Ok(())
     }
@@ -272,7 +278,7 @@ impl Works<'_> {
     async fn tree(&mut self) -> Result<()> {
         let (local, back) = (self.folder.join("tree"), self.folder.join("back"));
         let count = self.args.tree_files;
-        plant_tree(&local, count, self.pattern)?;
+        plant_tree(&local, count, TREE_BYTES, self.pattern)?;
         let remote = path("/bench/tree")?;
         let session = self.session.clone();
         let put = async {
@@ -289,6 +295,40 @@ impl Works<'_> {
             Ok(Vec::new())
         };
         self.measure(&Counted::files("tree_get"), f64::from(count), get).await
+    }
+
+    /// `sync` of a tree that has not changed, beside a walk of the local tree alone.
+    async fn sync(&mut self) -> Result<()> {
+        let (local, remote) = (self.folder.join("synced"), path("/bench/synced")?);
+        let count = self.args.tree_files;
+        plant_tree(&local, count, SYNCED_BYTES, self.pattern)?;
+        self.session
+            .put_tree(&local, &remote, &PutTreeOptions::standard(), Arc::new(Silent))
+            .await?;
+        let walk = async {
+            for directory in std::fs::read_dir(&local)? {
+                for file in std::fs::read_dir(directory?.path())? {
+                    file?.metadata()?;
+                }
+            }
+            Ok(Vec::new())
+        };
+        self.measure(&Counted::files("sync_local_walk"), f64::from(count), walk).await?;
+        // Like a command, it starts with nothing in memory.
+        let session = self.user.log_in("sync").await?;
+        let sync = async {
+            let report = session
+                .sync_to_remote(&local, &remote, &SyncOptions::standard(), Arc::new(Silent))
+                .await?;
+            ensure!(
+                report.unchanged >= u64::from(count),
+                "only {} files are unchanged",
+                report.unchanged
+            );
+            Ok(Vec::new())
+        };
+        self.measure(&Counted::files("sync_unchanged"), f64::from(count), sync).await?;
+        Ok(session.close().await?)
     }
 }
 
@@ -366,9 +406,13 @@ async fn read_small(session: Session, name: String) -> Result<()> {
     Ok(())
 }
 
-/// Makes files of 1 to 64 KiB, all lengths as often.
-fn plant_tree(root: &Path, files: u32, pattern: &Arc<[u8]>) -> Result<()> {
-    let (least, most) = TREE_BYTES;
+/// Makes files of `least` to `most` bytes, all lengths as often.
+fn plant_tree(
+    root: &Path,
+    files: u32,
+    (least, most): (usize, usize),
+    pattern: &Arc<[u8]>,
+) -> Result<()> {
     for number in 0..files {
         let folder = root.join(format!("{:04}", number / TREE_FILES_PER_DIRECTORY));
         if number.is_multiple_of(TREE_FILES_PER_DIRECTORY) {

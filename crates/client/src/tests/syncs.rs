@@ -406,6 +406,28 @@ async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
 }
 
 #[tokio::test]
+async fn a_file_that_is_renamed_while_an_earlier_directory_uploads_is_stored() {
+    struct SlowUpload(std::path::PathBuf);
+    impl Progress for SlowUpload {
+        fn differs(&self, difference: &Difference) {
+            if difference.path == "a/new" {
+                std::thread::sleep(std::time::Duration::from_secs(1));
+                fs::rename(self.0.join("b/x"), self.0.join("b/y")).unwrap();
+            }
+        }
+    }
+    let (world, remote) = (People::new().await.world, path("/ada/t"));
+    let (ada, local) = (&world.session, world.dir.path().join("local"));
+    write_files(&local, &["a/x", "b/x"]);
+    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(Silent)).await.unwrap();
+    write_files(&local, &["a/new"]);
+    ada.sync_to_remote(&local, &remote, &MIRROR, Arc::new(SlowUpload(local.clone())))
+        .await
+        .unwrap();
+    assert_eq!(names(ada, "/ada/t/b").await, ["y"]);
+}
+
+#[tokio::test]
 async fn a_sync_rotates_keys_that_a_revoked_user_knows() {
     let people = People::new().await;
     let (world, remote) = (&people.world, path("/ada/t"));

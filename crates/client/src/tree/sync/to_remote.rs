@@ -1,10 +1,14 @@
 //! A remote directory becomes like a local one.
 
+mod pages;
+
 use std::fs::{self, ReadDir};
+use std::mem::replace;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use coffer_crypto::content::Mode;
 use coffer_model::name::RemotePath;
@@ -12,13 +16,14 @@ use coffer_model::object::Kind;
 use coffer_model::op::Rejection;
 use futures_util::stream::{self, StreamExt};
 
+use self::pages::{Page, Reading};
 use crate::file::upload::{blocking, mtime_ns};
 use crate::local::trash::TRASH;
 use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
 use crate::metadata::verify::Listing;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
-use crate::tree::put::{Job, Local, NAMES_AT_ONCE, open_source, read_names};
+use crate::tree::put::{Job, Local, NAMES_AT_ONCE, open_source};
 use crate::tree::sync::removals::{Location, join};
 use crate::tree::sync::{
     COMPARED_AT_ONCE, Pass, ROOT, SyncReport, Verdict, in_the_way, needs_reading, verdict,
@@ -29,8 +34,12 @@ use crate::types::options::PutTreeOptions;
 use crate::types::progress::{Difference, Note, Step};
 use crate::types::stat::Stat;
 
-/// Local names that are read, and put into order, at a time.
-const NAMES_PAGE: usize = 1024;
+/// The next directories of the walk that are read at the same time.
+const READ_AHEAD: usize = 3;
+/// Pages that are held in memory, over all levels of the tree.
+const PAGES_MAX: usize = 16;
+/// A page that was read ahead longer ago is read again. Otherwise a file that was renamed since would only be deleted.
+const FRESH_FOR: Duration = Duration::from_secs(1);
 /// Remote names that are asked for at a time.
 const LIST_PAGE: u32 = 500;
 
@@ -43,7 +52,17 @@ struct Frame {
     remote: Option<Arc<Directory>>,
     /// Made just now, so nothing is in it.
     fresh: bool,
-    names: Option<ReadDir>,
+    names: Names,
+}
+
+/// How far a local directory has been read.
+enum Names {
+    Unread,
+    /// The first page, before it is this directory's turn.
+    Ahead(Reading, Instant),
+    /// The next page starts here.
+    At(ReadDir),
+    Done,
 }
 
 pub(super) async fn run(
@@ -61,8 +80,14 @@ pub(super) async fn run(
     let mut walk = Walk { pass, job, device: found.dev() };
     loop {
         let (path, at) = (local.to_owned(), remote.clone());
-        let top =
-            Frame { path, shown: String::new(), at, remote: root.clone(), fresh, names: None };
+        let top = Frame {
+            path,
+            shown: String::new(),
+            at,
+            remote: root.clone(),
+            fresh,
+            names: Names::Unread,
+        };
         let walked = walk.tree(top).await;
         if !walk.pass.remove_last(walked).await? {
             return walk.pass.finish().await;
@@ -139,60 +164,63 @@ struct Pair {
 impl Walk {
     /// Stores every difference below `top`, and schedules the removals.
     async fn tree(&mut self, top: Frame) -> Result<(), ClientError> {
-        let mut frames = vec![top];
+        let (mut frames, mut pages) = (vec![top], 0);
         while let Some(mut frame) = frames.pop() {
-            match self.next_names(&mut frame).await {
-                Ok(Some(names)) => match self.compare(&frame, names).await {
+            pages -= usize::from(matches!(frame.names, Names::Ahead(..)));
+            let reading = match replace(&mut frame.names, Names::Done) {
+                Names::Ahead(reading, since) if since.elapsed() < FRESH_FOR => Some(reading),
+                Names::Ahead(..) | Names::Unread => Some(self.read(&frame, None)),
+                Names::At(rest) => Some(self.read(&frame, Some(rest))),
+                Names::Done => None,
+            };
+            for next in frames.iter_mut().rev().take(READ_AHEAD) {
+                if pages < PAGES_MAX && matches!(next.names, Names::Unread) {
+                    (next.names, pages) =
+                        (Names::Ahead(self.read(next, None), Instant::now()), pages + 1);
+                }
+            }
+            if let Some(reading) = reading {
+                match self.compare(&mut frame, reading).await {
                     Ok(below) => {
                         frames.push(frame);
                         frames.extend(below.into_iter().rev());
                     }
+                    // What cannot be listed is not taken for empty: nothing there is deleted.
                     Err(error) => self.pass.fail(frame.shown, error),
-                },
-                Ok(None) => {
-                    if let Err(error) = self.find_extra(&frame).await {
-                        self.pass.fail(frame.shown, error);
-                    }
                 }
-                // What cannot be listed is not taken for empty: nothing there is deleted.
-                Err(error) => self.pass.fail(frame.shown, error),
+            } else if let Err(error) = self.find_extra(&frame).await {
+                self.pass.fail(frame.shown, error);
             }
             self.pass.reap()?;
         }
         Ok(())
     }
 
-    /// The next names of a directory, in order; none at its end. Names that cannot be used are reported.
-    async fn next_names(&mut self, frame: &mut Frame) -> Result<Option<Vec<Local>>, ClientError> {
-        let (path, names) = (frame.path.clone(), frame.names.take());
-        let (names, read, ended) = blocking(move || read_names(&path, names, NAMES_PAGE)).await?;
-        frame.names = Some(names);
-        if ended && read.is_empty() {
-            return Ok(None);
-        }
-        let mut usable = Vec::with_capacity(read.len());
-        for one in read {
-            match one {
-                Ok(local) => usable.push(local),
-                Err((path, error)) => self.pass.fail(path, error),
-            }
-        }
-        usable.sort_by(|one, other| one.name.cmp(&other.name));
-        Ok(Some(usable))
+    fn read(&self, frame: &Frame, rest: Option<ReadDir>) -> Reading {
+        let (selection, shown) = (self.pass.options.selection.clone(), frame.shown.clone());
+        pages::read(
+            self.pass.session.clone(),
+            (frame.path.clone(), rest),
+            frame.remote.clone().filter(|_| !frame.fresh),
+            move |local| selection.takes(&shown, local.name.as_str()),
+        )
     }
 
-    /// Compares some names of a directory, and gives the directories below.
+    /// Compares a page of a directory, and gives the directories below. Names that cannot be used are reported.
     async fn compare(
         &mut self,
-        frame: &Frame,
-        mut names: Vec<Local>,
+        frame: &mut Frame,
+        reading: Reading,
     ) -> Result<Vec<Frame>, ClientError> {
+        let Page { mut names, unusable, rest } =
+            reading.await.map_err(|_| ClientError::Stopped)??;
+        frame.names = rest.map_or(Names::Done, Names::At);
+        unusable.into_iter().for_each(|(path, error)| self.pass.fail(path, error));
         let mut deeper = Vec::new();
         let selection = self.pass.options.selection.clone();
-        names.retain(|local| selection.takes(&frame.shown, local.name.as_str()));
         while !names.is_empty() {
             let rest = names.split_off(names.len().min(NAMES_AT_ONCE));
-            let pairs = self.pairs(frame, std::mem::replace(&mut names, rest)).await?;
+            let pairs = self.pairs(frame, replace(&mut names, rest))?;
             let (session, options) = (self.pass.session.clone(), self.pass.options.clone());
             let told: Vec<_> = stream::iter(pairs)
                 .map(|pair| {
@@ -223,17 +251,14 @@ impl Walk {
         Ok(deeper)
     }
 
-    async fn pairs(&mut self, frame: &Frame, names: Vec<Local>) -> Result<Vec<Pair>, ClientError> {
+    fn pairs(
+        &mut self,
+        frame: &Frame,
+        names: Vec<(Local, Option<Found>)>,
+    ) -> Result<Vec<Pair>, ClientError> {
         let session = self.pass.session.clone();
-        let existing = match &frame.remote {
-            Some(remote) if !frame.fresh => {
-                let asked: Vec<_> = names.iter().map(|local| local.name.clone()).collect();
-                session.metadata.look_up_all(remote, &asked).await?
-            }
-            _ => vec![None; names.len()],
-        };
         let mut pairs = Vec::with_capacity(names.len());
-        for (local, existing) in names.into_iter().zip(existing) {
+        for (local, existing) in names {
             let shown = || below(&frame.shown, local.name.as_str());
             let live = existing.as_ref().filter(|found| found.is_live());
             let theirs = live.map(|found| session.metadata.describe(found)).transpose()?;
@@ -370,7 +395,7 @@ impl Walk {
         if !self.pass.settle_now(difference, work).await? {
             return Ok(None);
         }
-        let (path, names) = (pair.local.path, None);
+        let (path, names) = (pair.local.path, Names::Unread);
         Ok(Some(Frame { path, shown, at, remote: made, fresh: true, names }))
     }
 
@@ -409,7 +434,7 @@ impl Frame {
     /// A directory that both sides have.
     fn of(pair: Pair, shown: String, at: RemotePath) -> Self {
         let remote = pair.existing.as_ref().and_then(Found::directory).cloned();
-        Self { path: pair.local.path, shown, at, remote, fresh: false, names: None }
+        Self { path: pair.local.path, shown, at, remote, fresh: false, names: Names::Unread }
     }
 }
 
