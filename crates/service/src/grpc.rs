@@ -10,5 +10,6 @@ pub mod pieces;
 pub mod probe;
 pub mod retry;
 pub mod server;
+pub mod slow;
 pub mod status;
 pub mod watch;

@@ -203,7 +203,7 @@ impl Sources {
                 let options = ChannelOptions {
                     connect_timeout: CONNECT_TIMEOUT,
                     request_timeout: Some(CHUNK_TIMEOUT),
-                    expected_process: None,
+                    ..ChannelOptions::standard()
                 };
                 connect(&address.to_string(), PEER_SERVER_NAME, tls, &options).await
             })

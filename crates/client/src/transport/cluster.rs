@@ -126,7 +126,8 @@ impl ClusterTransport {
             self.counts.direct.add(bytes(&answer));
             return Ok(answer);
         }
-        if self.route == ChunkRoute::Auto {
+        // On a slow link, one copy to a gateway is better than three to the nodes.
+        if self.route == ChunkRoute::Auto && !self.gateway.servers.is_slow() {
             match direct().await {
                 Tried::Done(answer) => {
                     self.counts.direct.add(bytes(&answer));

@@ -483,6 +483,7 @@ async fn connections(
         connect_timeout: CONNECT_TIMEOUT,
         request_timeout: Some(NODE_TIMEOUT),
         expected_process: Some(peer),
+        slow: None,
     };
     let host = host_of(address);
     let first = connect(at, host, Arc::clone(tls), &options).await;

@@ -186,7 +186,11 @@ impl GatewayTransport {
             asked.store(number, Ordering::Relaxed);
             let answer = send(&connections, with_proof(session, message.clone()));
             async move {
-                let answer = answer.await.map(Response::into_inner);
+                let answer = self
+                    .servers
+                    .attempt(&connections, timeout, answer)
+                    .await
+                    .map(Response::into_inner);
                 answer.map_err(|failure| self.final_if_distrusted(number, distrusted, failure))
             }
         };

@@ -117,7 +117,7 @@ impl PeersTransport for GatewayTransport {
                 CALL_TIMEOUT,
                 request,
                 move |connections: &Connections, request| {
-                    let mut client = client(connections);
+                    let mut client = PeersServiceClient::new(connections.streams.clone());
                     async move { client.watch_peers(request).await }
                 },
             );

@@ -26,6 +26,10 @@ const ELECTION: Backoff = Backoff { max: Duration::from_millis(250), ..BACKOFF }
 /// The reasons that tell of it.
 const OF_ELECTIONS: [&str; 3] = ["NOT_LEADER", "NO_QUORUM", "STOPPING"];
 
+pub(super) fn timed_out() -> Status {
+    Status::deadline_exceeded("request timed out")
+}
+
 fn backoff(status: &Status) -> &'static Backoff {
     match reason_of(status) {
         Some(reason) if OF_ELECTIONS.contains(&reason.code.as_str()) => &ELECTION,
@@ -67,11 +71,15 @@ impl Repeats {
     where
         F: Future<Output = Result<R, Status>>,
     {
-        self.among(timeout, send, |_| false).await
+        let attempt = || async {
+            tokio::time::timeout(timeout, send()).await.unwrap_or_else(|_| Err(timed_out()))
+        };
+        self.among(timeout, attempt, |_| false).await
     }
 
     /// As [`Self::within`], where there are several to ask. `asks_another` hears of each failure, and says whether
-    /// `send` asks somebody else now, who may answer what the first one refused for good.
+    /// `send` asks somebody else now, who may answer what the first one refused for good. `send` bounds each attempt
+    /// itself; time beyond `timeout` was spent on progress, and is not counted.
     pub(crate) async fn among<R, F>(
         &self,
         timeout: Duration,
@@ -81,14 +89,14 @@ impl Repeats {
     where
         F: Future<Output = Result<R, Status>>,
     {
-        let started = Instant::now();
-        let mut attempt = 0;
+        let (mut started, mut attempt) = (Instant::now(), 0);
         loop {
-            let answer = match tokio::time::timeout(timeout, contained(send())).await {
-                Ok(Ok(answer)) => return Ok(answer),
-                Ok(Err(status)) => status,
-                Err(_) => Status::deadline_exceeded("request timed out"),
+            let sent = Instant::now();
+            let answer = match contained(send()).await {
+                Ok(answer) => return Ok(answer),
+                Err(status) => status,
             };
+            started += sent.elapsed().saturating_sub(timeout);
             if asks_another(&answer) && started.elapsed() < RETRY_FOR {
                 continue;
             }

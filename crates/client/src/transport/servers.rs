@@ -1,21 +1,36 @@
 //! Several gateways, of which any one will do. The one that answered last is asked again; one that does not answer, or
 //! has a wrong clock, is left for the next.
+//!
+//! A call that times out may have met a slow link instead of a dead gateway. So for a while, calls use new connections that wait
+//! for as long as bytes move. A dead gateway fails their handshake.
 
 use std::hash::{BuildHasher, RandomState};
+use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::time::{Duration, Instant};
 
 use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
+use coffer_service::grpc::slow::Progress;
 use coffer_service::grpc::status::{is_retryable, reason_of, status};
 use rustls::ClientConfig;
+use tokio::time::timeout;
 use tonic::{Code, Status};
+
+use crate::transport::repeat::timed_out;
 
 /// Connections for chunks: encryption of one connection is the work of one core.
 const CHUNK_CONNECTIONS: usize = 2;
 /// How many connections are tried, at least, before a clock is blamed: behind one address may stand several gateways.
 const CLOCKS_ASKED_MIN: usize = 4;
 const MINUTE_MS: u64 = 60_000;
+/// A call that takes this long is close to the timeouts of ordinary connections.
+const SLOW_CALL: Duration = Duration::from_secs(7);
+/// For how long after such a call the link counts as slow.
+const SLOW_FOR: Duration = Duration::from_secs(30);
+/// A handshake on a slow link competes with the rest of the attempt that failed.
+const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// The gateways of one transport.
 pub(super) struct Servers {
@@ -23,26 +38,49 @@ pub(super) struct Servers {
     /// The one that is asked.
     at: AtomicUsize,
     tls: Arc<ClientConfig>,
+    /// When a call was last seen to be slow.
+    slow_call: Mutex<Option<Instant>>,
 }
 
 struct Server {
     address: String,
     /// What its certificate has to be good for.
     name: String,
-    connections: RwLock<Connections>,
+    /// The ordinary connections, and those for a slow link. Each is made when it is first used.
+    connections: RwLock<[Connections; 2]>,
 }
 
 /// The connections to one server.
 #[derive(Clone)]
 pub(super) struct Connections {
     pub(super) directory: Channel,
+    /// For calls that do not end, and so need pings even on a slow link.
+    pub(super) streams: Channel,
     pub(super) chunks: [Channel; CHUNK_CONNECTIONS],
+    /// On a slow link, their traffic.
+    pub(super) progress: Option<Progress>,
 }
 
 impl Connections {
-    fn to(address: &str, name: &str, tls: &Arc<ClientConfig>) -> Result<Self, ChannelError> {
-        let channel = || connect_lazy(address, name, Arc::clone(tls), &ChannelOptions::standard());
-        Ok(Self { directory: channel()?, chunks: [channel()?, channel()?] })
+    fn to(address: &str, name: &str, tls: &Arc<ClientConfig>) -> Result<[Self; 2], ChannelError> {
+        let with = |options: ChannelOptions| {
+            let channel = || connect_lazy(address, name, Arc::clone(tls), &options);
+            let directory = channel()?;
+            Ok(Self {
+                streams: directory.clone(),
+                directory,
+                chunks: [channel()?, channel()?],
+                progress: options.slow,
+            })
+        };
+        let slow = ChannelOptions {
+            connect_timeout: SLOW_CONNECT_TIMEOUT,
+            slow: Some(Progress::default()),
+            ..ChannelOptions::standard()
+        };
+        let ordinary = with(ChannelOptions::standard())?;
+        let slow = Self { streams: ordinary.streams.clone(), ..with(slow)? };
+        Ok([ordinary, slow])
     }
 }
 
@@ -70,13 +108,56 @@ impl Servers {
         // So that many clients with one list do not all use its first server.
         let first = RandomState::new().hash_one(0) % servers.len() as u64;
         let at = AtomicUsize::new(usize::try_from(first).unwrap_or(0));
-        Ok(Self { servers, at, tls })
+        Ok(Self { servers, at, tls, slow_call: Mutex::default() })
     }
 
     /// The server to ask, by its number, and the connections to it.
     pub(super) fn current(&self) -> (usize, Connections) {
         let at = self.at.load(Ordering::Relaxed);
-        (at, self.servers[at].connections.read().unwrap_or_else(PoisonError::into_inner).clone())
+        let connections =
+            self.servers[at].connections.read().unwrap_or_else(PoisonError::into_inner);
+        (at, connections[usize::from(self.is_slow())].clone())
+    }
+
+    /// Whether the link to the gateways counts as slow.
+    pub(super) fn is_slow(&self) -> bool {
+        let ended = self.slow_call.lock().unwrap_or_else(PoisonError::into_inner);
+        ended.is_some_and(|ended| ended.elapsed() < SLOW_FOR)
+    }
+
+    /// Awaits one attempt on `connections` for `patience`, and on a slow link for as long as it progresses.
+    pub(super) async fn attempt<R>(
+        &self,
+        connections: &Connections,
+        patience: Duration,
+        call: impl Future<Output = Result<R, Status>>,
+    ) -> Result<R, Status> {
+        let note_slow = || {
+            *self.slow_call.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now())
+        };
+        let Some(progress) = &connections.progress else {
+            let start = Instant::now();
+            let answer = timeout(patience, call).await.unwrap_or_else(|_| Err(timed_out()));
+            // A failure with a reason is the gateway's own, and says nothing about the link.
+            if start.elapsed() > SLOW_CALL
+                && answer.as_ref().is_err_and(|it| reason_of(it).is_none())
+            {
+                note_slow();
+            }
+            return answer;
+        };
+        let mut call = pin!(progress.timeout(patience, call));
+        loop {
+            match timeout(SLOW_CALL, &mut call).await {
+                Ok(Some(answer)) => return answer,
+                Ok(None) => {
+                    // Without pings, nothing else replaces a dead connection.
+                    self.reconnect();
+                    return Err(timed_out());
+                }
+                Err(_) => note_slow(),
+            }
+        }
     }
 
     /// The address of a server, and what its certificate is good for.

@@ -12,7 +12,6 @@ use http::{Request, Response};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::body::Body;
@@ -21,6 +20,7 @@ use tower::{Service, service_fn};
 
 use crate::cache::BoundedCache;
 use crate::grpc::server::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, STREAM_WINDOW_BYTES};
+use crate::grpc::slow::{self, Metered, Progress};
 use crate::grpc::{caller, pieces};
 use crate::tcp;
 use crate::tls::LiveTls;
@@ -38,11 +38,14 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A channel. A call on it that is made while another is handled names that one's span and caller to the server.
 /// Clones share their connection.
 #[derive(Clone, Debug)]
-pub struct Channel(transport::Channel);
+pub struct Channel {
+    inner: transport::Channel,
+    is_slow: bool,
+}
 
 impl From<transport::Channel> for Channel {
-    fn from(channel: transport::Channel) -> Self {
-        Self(channel)
+    fn from(inner: transport::Channel) -> Self {
+        Self { inner, is_slow: false }
     }
 }
 
@@ -52,13 +55,13 @@ impl Service<Request<Body>> for Channel {
     type Future = <transport::Channel as Service<Request<Body>>>::Future;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), transport::Error>> {
-        self.0.poll_ready(cx)
+        self.inner.poll_ready(cx)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         caller::pass_on(request.headers_mut());
         pieces::in_place_of(&mut request);
-        self.0.call(request)
+        self.inner.call(if self.is_slow { request.map(slow::in_small_frames) } else { request })
     }
 }
 
@@ -108,12 +111,19 @@ pub struct ChannelOptions {
     /// Who the server's certificate has to say it is. Without it any server with a certificate of
     /// the authority and the right host name will do.
     pub expected_process: Option<ProcessId>,
+    /// Makes a channel for a [slow link](slow), whose traffic is reported here.
+    pub slow: Option<Progress>,
 }
 
 impl ChannelOptions {
     /// Three seconds to connect, no limit to requests, any peer.
     pub const fn standard() -> Self {
-        Self { connect_timeout: CONNECT_TIMEOUT, request_timeout: None, expected_process: None }
+        Self {
+            connect_timeout: CONNECT_TIMEOUT,
+            request_timeout: None,
+            expected_process: None,
+            slow: None,
+        }
     }
 }
 
@@ -172,7 +182,7 @@ pub fn connect_lazy_any(
         let target = Arc::clone(&target);
         async move { target.connect().await.map(TokioIo::new) }
     }));
-    Ok(channel.into())
+    Ok(Channel { inner: channel, is_slow: options.slow.is_some() })
 }
 
 /// As [`connect_lazy`], and connected: whoever gets the channel knows that the server is there, and that it is
@@ -190,7 +200,10 @@ pub async fn connect(
     });
     let connecting = endpoint.connect_with_connector(connector);
     match tokio::time::timeout(options.connect_timeout, connecting).await {
-        Ok(connected) => Ok(connected.map_err(ConnectError::Failed)?.into()),
+        Ok(connected) => Ok(Channel {
+            inner: connected.map_err(ConnectError::Failed)?,
+            is_slow: options.slow.is_some(),
+        }),
         Err(_) => Err(ConnectError::TooSlow),
     }
 }
@@ -214,16 +227,22 @@ fn prepared(
             Ok(((*addr).to_owned(), name))
         })
         .collect::<Result<_, _>>()?;
-    let endpoint = endpoint
-        .user_agent(PROGRAM)
-        .map_err(|_| none())?
-        .connect_timeout(options.connect_timeout)
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .http2_keep_alive_interval(KEEPALIVE_EVERY)
-        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-        .keep_alive_while_idle(false);
+    let endpoint =
+        endpoint.user_agent(PROGRAM).map_err(|_| none())?.connect_timeout(options.connect_timeout);
+    let endpoint = if options.slow.is_some() {
+        endpoint
+            .initial_stream_window_size(slow::WINDOW_BYTES)
+            .initial_connection_window_size(slow::WINDOW_BYTES)
+            .max_frame_size(slow::FRAME_BYTES)
+    } else {
+        endpoint
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .http2_keep_alive_interval(KEEPALIVE_EVERY)
+            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+            .keep_alive_while_idle(false)
+    };
     let endpoint = match options.request_timeout {
         Some(limit) => endpoint.timeout(limit),
         None => endpoint,
@@ -235,6 +254,7 @@ fn prepared(
         next: AtomicUsize::new(usize::try_from(first).unwrap_or(0)),
         tls,
         expected_process: options.expected_process.clone(),
+        progress: options.slow.clone(),
     });
     Ok((endpoint, target))
 }
@@ -258,12 +278,13 @@ struct Target {
     next: AtomicUsize,
     tls: ClientTls,
     expected_process: Option<ProcessId>,
+    progress: Option<Progress>,
 }
 
 impl Target {
     /// One attempt at one server; the one that worked is taken again next time. An attempt that takes too
     /// long is dropped, so the next one is chosen before it begins.
-    async fn connect(&self) -> io::Result<TlsStream<TcpStream>> {
+    async fn connect(&self) -> io::Result<TlsStream<Metered>> {
         let at = self.next.fetch_add(1, Ordering::Relaxed) % self.servers.len();
         let (addr, name) = &self.servers[at];
         let stream = self.connect_to(addr, name).await?;
@@ -275,8 +296,8 @@ impl Target {
         &self,
         addr: &str,
         name: &ServerName<'static>,
-    ) -> io::Result<TlsStream<TcpStream>> {
-        let stream = tcp::connect(addr).await?;
+    ) -> io::Result<TlsStream<Metered>> {
+        let stream = Metered(tcp::connect(addr).await?, self.progress.clone());
         let stream = TlsConnector::from(self.tls.present()).connect(name.clone(), stream).await?;
         let Some(expected) = &self.expected_process else { return Ok(stream) };
         let found = stream.get_ref().1.peer_certificates().and_then(process_of_certificate);

@@ -69,5 +69,6 @@ mod slow {
     mod peers;
     mod purge;
     mod slow_commit;
+    mod slow_link;
     mod slow_pipe;
 }

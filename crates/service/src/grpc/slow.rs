@@ -1,0 +1,185 @@
+//! Channels for a slow link, on which one message takes longer than any fixed timeout.
+//!
+//! They send no pings, which would queue behind the data, and use small frames and windows, so that the server sees progress and
+//! gets its own pings answered. Calls on them are bounded by a [`Progress`] instead.
+
+use std::io;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body::{Body as HttpBody, Frame};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use tonic::body::Body;
+
+/// The largest HTTP/2 frame in either direction. The receiver sees nothing of a frame until it is complete.
+pub(super) const FRAME_BYTES: u32 = 16 << 10;
+/// The most that a server's ping waits behind: four seconds at 256 kbit/s.
+pub(super) const WINDOW_BYTES: u32 = 128 << 10;
+/// Each byte that moves extends the deadline by this much, so less than 4 kB/s is no progress.
+const TIME_PER_BYTE: Duration = Duration::from_micros(250);
+/// Buffers and proxies accept bytes long before they deliver them, but not this long.
+const BUFFERED_MAX: Duration = Duration::from_secs(60);
+/// Bytes that have arrived explain only a short pause.
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// The limit of one call, whatever else moves on the link.
+const CALL_MAX: Duration = Duration::from_secs(15 * 60);
+
+/// Until when the traffic on some connections explains that a call is not answered. Clones are the same one.
+#[derive(Clone, Debug)]
+pub struct Progress(Arc<Mutex<Instant>>);
+
+impl Default for Progress {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Instant::now())))
+    }
+}
+
+impl Progress {
+    fn moved(&self, bytes: usize, credit_max: Duration) {
+        let (now, mut until) =
+            (Instant::now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let earned = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
+        *until = (now.max(*until) + earned).min(now + credit_max).max(*until);
+    }
+
+    /// Awaits `call` for `patience`, and beyond that for as long as there is progress.
+    pub async fn timeout<T>(&self, patience: Duration, call: impl Future<Output = T>) -> Option<T> {
+        let (mut call, start) = (pin!(call), Instant::now());
+        let mut deadline = start + patience;
+        loop {
+            if let Ok(answer) = timeout_at(deadline, &mut call).await {
+                return Some(answer);
+            }
+            // A trickle keeps this just ahead of the clock.
+            let until = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_MAX {
+                return None;
+            }
+            deadline = until;
+        }
+    }
+}
+
+/// A connection that reports its traffic, if it has a [`Progress`].
+pub(super) struct Metered(pub(super) TcpStream, pub(super) Option<Progress>);
+
+impl Metered {
+    fn count(&self, bytes: usize, credit_max: Duration) -> usize {
+        self.1.iter().for_each(|progress| progress.moved(bytes, credit_max));
+        bytes
+    }
+}
+
+impl AsyncRead for Metered {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let before = buffer.filled().len();
+        Pin::new(&mut self.0)
+            .poll_read(cx, buffer)
+            .map_ok(|()| _ = self.count(buffer.filled().len() - before, PAUSE_MAX))
+    }
+}
+
+impl AsyncWrite for Metered {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0)
+            .poll_write(cx, bytes)
+            .map_ok(|written| self.count(written, BUFFERED_MAX))
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.0)
+            .poll_write_vectored(cx, slices)
+            .map_ok(|written| self.count(written, BUFFERED_MAX))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.0.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.0).poll_shutdown(cx)
+    }
+}
+
+/// The same request body, in frames of at most [`FRAME_BYTES`].
+pub(super) fn in_small_frames(body: Body) -> Body {
+    Body::new(Sliced { body, rest: Bytes::new() })
+}
+
+struct Sliced {
+    body: Body,
+    rest: Bytes,
+}
+
+impl HttpBody for Sliced {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.rest.is_empty() {
+            match ready!(Pin::new(&mut self.body).poll_frame(cx)?).map(Frame::into_data) {
+                Some(Ok(data)) => self.rest = data,
+                Some(Err(trailers)) => return Poll::Ready(Some(Ok(trailers))),
+                None => return Poll::Ready(None),
+            }
+        }
+        let length = self.rest.len().min(FRAME_BYTES as usize);
+        Poll::Ready(Some(Ok(Frame::data(self.rest.split_to(length)))))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::pending;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// The seconds until a call that is never answered times out, while bytes move for some seconds.
+    async fn times_out_after(bytes_per_second: usize, seconds: u32) -> u64 {
+        let (progress, start) = (Progress::default(), Instant::now());
+        let call = async {
+            for _ in 0..seconds {
+                progress.moved(bytes_per_second, BUFFERED_MAX);
+                sleep(Duration::from_secs(1)).await;
+            }
+            pending::<()>().await;
+        };
+        assert_eq!(progress.timeout(Duration::from_secs(8), call).await, None);
+        start.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_lasts_while_bytes_move_and_a_trickle_does_not_count() {
+        assert_eq!(times_out_after(0, 0).await, 8);
+        assert_eq!(times_out_after(500, 3600).await, 8);
+        assert!((300..=360).contains(&times_out_after(32_000, 300).await));
+        assert!((900..=960).contains(&times_out_after(32_000, 3600).await));
+    }
+}
