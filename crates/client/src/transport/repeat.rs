@@ -78,7 +78,7 @@ impl Repeats {
     }
 
     /// As [`Self::within`], where there are several to ask. `asks_another` hears of each failure, and says whether
-    /// `send` asks somebody else now, who may answer what the first one refused for good. `send` bounds each attempt
+    /// `send` has switched to another server, which may accept what the first rejected. `send` bounds each attempt
     /// itself; time beyond `timeout` was spent on progress, and is not counted.
     pub(crate) async fn among<R, F>(
         &self,

@@ -38,7 +38,7 @@ use crate::types::stat::Stat;
 const READ_AHEAD: usize = 3;
 /// Pages that are held in memory, over all levels of the tree.
 const PAGES_MAX: usize = 16;
-/// A page that was read ahead longer ago is read again. Otherwise a file that was renamed since would only be deleted.
+/// The maximum age of a page. With a stale one, a file renamed meanwhile would be deleted and not uploaded.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 /// Remote names that are asked for at a time.
 const LIST_PAGE: u32 = 500;
