@@ -2,6 +2,8 @@
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
+# Setting RUSTFLAGS overrides the flags in .cargo/config.toml, which only the tests need.
+RELEASE_CARGO := RUSTFLAGS="$${RUSTFLAGS:-}" cargo
 .PHONY: help setup build dist image demo test soak soak-processes soak-churn check format console big bench clean
 
 help: ## Show this list
@@ -13,12 +15,12 @@ setup: ## Install what is missing: system packages, RocksDB, test tools
 build: ## Build the `coffer` binary: target/release/coffer
 	@scripts/setup build
 	@scripts/say "building coffer (the first build takes 20 to 45 minutes on two cores)"
-	@cargo build --release --locked -p coffer
+	@$(RELEASE_CARGO) build --release --locked -p coffer
 
 dist: ## Build it as it is published, optimised as a whole: target/dist/coffer
 	@scripts/setup build
 	@scripts/say "building coffer for publishing, which takes longer than \`make build\`"
-	@cargo build --profile dist --locked -p coffer
+	@$(RELEASE_CARGO) build --profile dist --locked -p coffer
 
 image: dist ## Pack the program into a container image, target/image/coffer.tar, without pulling anything
 	@deploy/docker/make-image target/dist/coffer target/image/coffer.tar

@@ -10,7 +10,7 @@ COPY . .
 ENV COFFER_CACHE=/cache
 # Cache RocksDB: it dominates the build time and rarely changes.
 RUN --mount=type=cache,target=/cache scripts/setup build \
- && cargo build --profile dist --locked -p coffer \
+ && RUSTFLAGS= cargo build --profile dist --locked -p coffer \
  && deploy/docker/make-image target/dist/coffer /image --root
 
 FROM scratch

@@ -10,7 +10,7 @@ use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
 use coffer_model::log::SystemOp;
 use coffer_model::order::{Decision, Order};
-use coffer_simulation::{Host, Met, Net, Weather};
+use coffer_simulation::{Host, Met, Net, Weather, seeded_runtime};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::BEGAN;
@@ -195,11 +195,7 @@ pub(super) struct Verdict {
 
 /// Plays a script.
 pub(super) fn play(files: &Arc<Files>, script: &Script) -> Verdict {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
+    let runtime = seeded_runtime(script.seed).start_paused(true).build().unwrap();
     let verdict = runtime.block_on(async {
         BEGAN.set(Some(Instant::now()));
         let mut numbers = Numbers::of(script.seed);

@@ -13,8 +13,10 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 mod net;
+mod scheduling;
 
 pub use net::{Host, Line, Met, Net, Weather};
+pub use scheduling::seeded_runtime;
 
 /// A number that the environment says.
 fn number(name: &str) -> Option<u64> {

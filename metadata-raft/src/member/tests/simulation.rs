@@ -12,11 +12,9 @@
 //! What a seed decides: what clients want and when, which fault comes when and whom it meets, how each
 //! message between two hosts fares, how long the disk takes, and how elections are timed. Each part draws
 //! from numbers of its own, so that one more message between two hosts changes nothing between others.
-//! What it does not decide: the ids and keys of a group, which are random (places go by the order of the
-//! ids, so they change no order), what tokio's `select!` draws, and the threads that are left (RocksDB's
-//! own, the closing of a dead member's store, the reloading of certificates). `a_seed_repeats_its_run`
-//! shows that runs come out the same, to the last row, all the same; if one ever does not, the schedule of
-//! faults still is that of its seed.
+//! The seed also drives tokio's scheduling. It does not decide the ids and keys of a group, which are random (members are
+//! numbered in the order of their ids, so no order changes), or the remaining threads: RocksDB's own, closing a dead member's
+//! store, and reloading certificates. `a_seed_repeats_its_run` shows that these do not change a run.
 //!
 //! Each member has a clock of its own ([`clocks`]); disks fill up, fail to sync, and keep only a part of what
 //! was not synced; and administrators change the group in the middle of it all ([`administrator`]).

@@ -53,7 +53,7 @@ fn a_leader_lost_at_work_costs_one_election() {
 }
 
 fn leaderless(files: &Files, seed: u64, left: Left) -> Duration {
-    in_simulated_time(async {
+    in_simulated_time(seed, async {
         let mut numbers = Numbers::of(seed);
         let simulation = begin(files, &mut numbers, None);
         let all = Roster::new((0..MEMBERS).collect());

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coffer_history::Numbers;
 use coffer_metadata_core::query;
 use coffer_model::hash::Hash;
-use coffer_simulation::{Met, Net};
+use coffer_simulation::{Met, Net, seeded_runtime};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::administrator::Office;
@@ -139,12 +139,8 @@ pub(super) struct Verdict {
 }
 
 /// Runs something in a time of its own, which goes on when every task waits.
-pub(super) fn in_simulated_time<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .start_paused(true)
-        .build()
-        .unwrap();
+pub(super) fn in_simulated_time<T>(seed: u64, work: impl Future<Output = T>) -> T {
+    let runtime = seeded_runtime(seed).start_paused(true).build().unwrap();
     runtime.block_on(work)
 }
 
@@ -170,7 +166,7 @@ pub(super) fn begin(files: &Files, numbers: &mut Numbers, flaw: Option<Flaw>) ->
 
 /// Plays a script.
 pub(super) fn play(files: &Files, script: &Script) -> Verdict {
-    in_simulated_time(async {
+    in_simulated_time(script.seed, async {
         let Script { seed, flaw, .. } = *script;
         let mut numbers = Numbers::of(seed);
         let began = Instant::now();
