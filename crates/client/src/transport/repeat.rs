@@ -2,11 +2,12 @@
 //! a minute, so it does not show.
 
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
 use coffer_service::grpc::status::reason_of;
+use tokio::time::Instant;
 use tonic::Status;
 
 use crate::types::error::is_snapshot_gone;
@@ -17,6 +18,10 @@ pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a call is repeated in all. A new leader is found within a few seconds.
 const RETRY_FOR: Duration = Duration::from_secs(30);
+/// An attempt that outlasts its timeout by this much was making progress on a slow link.
+const PROGRESS_AFTER: Duration = Duration::from_secs(2);
+/// How often such an attempt may restart [`RETRY_FOR`].
+const RESTARTS_MAX: u32 = 3;
 /// The waits between attempts; the number of attempts is bounded by [`RETRY_FOR`] much earlier.
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2), attempts: 256 };
@@ -79,7 +84,7 @@ impl Repeats {
 
     /// As [`Self::within`], where there are several to ask. `asks_another` hears of each failure, and says whether
     /// `send` has switched to another server, which may accept what the first rejected. `send` bounds each attempt
-    /// itself; time beyond `timeout` was spent on progress, and is not counted.
+    /// itself, and exceeds `timeout` only while it makes progress.
     pub(crate) async fn among<R, F>(
         &self,
         timeout: Duration,
@@ -89,14 +94,16 @@ impl Repeats {
     where
         F: Future<Output = Result<R, Status>>,
     {
-        let (mut started, mut attempt) = (Instant::now(), 0);
+        let (mut started, mut attempt, mut restarts) = (Instant::now(), 0, 0);
         loop {
             let sent = Instant::now();
             let answer = match contained(send()).await {
                 Ok(answer) => return Ok(answer),
                 Err(status) => status,
             };
-            started += sent.elapsed().saturating_sub(timeout);
+            if sent.elapsed() > timeout + PROGRESS_AFTER && restarts < RESTARTS_MAX {
+                (started, restarts) = (Instant::now(), restarts + 1);
+            }
             if asks_another(&answer) && started.elapsed() < RETRY_FOR {
                 continue;
             }
@@ -118,5 +125,31 @@ impl Repeats {
             tokio::time::sleep(delay).await;
             attempt += 1;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    /// The number of attempts made by a call whose attempts time out after these seconds, and whether it then succeeds.
+    async fn attempts(seconds: &[u64]) -> (usize, bool) {
+        let made = Cell::new(0);
+        let send = || async {
+            let Some(seconds) = seconds.get(made.replace(made.get() + 1)) else { return Ok(()) };
+            tokio::time::sleep(Duration::from_secs(*seconds)).await;
+            Err(timed_out())
+        };
+        let answer = Repeats::default().among(CHUNK_TIMEOUT, send, |_| false).await;
+        (made.get(), answer.is_ok())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stall_after_progress_is_retried_a_few_times() {
+        assert_eq!(attempts(&[20, 20]).await, (2, false));
+        assert_eq!(attempts(&[20, 40, 6, 6, 6]).await, (6, true));
+        assert_eq!(attempts(&[40; 9]).await, (4, false));
     }
 }

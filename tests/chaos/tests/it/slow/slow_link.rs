@@ -70,14 +70,23 @@ fn chunks_and_bundles_cross_a_slow_link() {
     fs::create_dir(&small).unwrap();
     (0..100).for_each(|n| fs::write(format!("{small}/{n}"), noise(n, 4000)).unwrap());
     let commands = [
-        ("alice", vec!["put", &large, "/alice/large"]),
-        ("bob", vec!["cat", "/bob/large"]),
+        ("alice", vec!["put", &large, "/bob/shared/large"]),
+        ("bob", vec!["cat", "/bob/shared/old"]),
         ("carol", vec!["put", "-r", &small, "/carol/small"]),
     ];
     for (user, _) in &commands {
         cluster.coffer(user, &["register", user]).unwrap();
     }
-    cluster.coffer("bob", &["put", &large, "/bob/large"]).unwrap();
+    // The large files cross the link to and from a shared folder, after a revocation.
+    for step in [
+        &["mkdir", "/bob/shared"][..],
+        &["put", &large, "/bob/shared/old"],
+        &["share", "/bob/shared", "alice", "--role", "writer"],
+        &["share", "/bob/shared", "carol"],
+        &["unshare", "/bob/shared", "carol"],
+    ] {
+        cluster.coffer("bob", step).unwrap();
+    }
 
     let over_a_link = |user: &str, args: &[&str]| {
         let link = link_to(cluster.address.clone());
@@ -104,6 +113,6 @@ fn chunks_and_bundles_cross_a_slow_link() {
         running.map(|thread| thread.join().unwrap())
     });
     assert!(downloaded == content);
-    assert!(cluster.run("alice", &["cat", "/alice/large"]).unwrap().stdout == content);
+    assert!(cluster.run("bob", &["cat", "/bob/shared/large"]).unwrap().stdout == content);
     assert_eq!(cluster.coffer("carol", &["ls", "/carol/small"]).unwrap().lines().count(), 100);
 }
