@@ -46,7 +46,8 @@ async fn put_2(session: &Session, to: &str) {
 async fn a_download_goes_on_where_it_was() {
     let world = World::new().await;
     // A slot beyond the read-ahead is requested only after an earlier one has been written.
-    let slots = SLOTS_AHEAD + 8;
+    // More are written than can be in flight at the failure, since those may be counted afterwards.
+    let (served, slots) = (SLOTS_AHEAD + 16, SLOTS_AHEAD + 24);
     let content = noise(slots * MIB, 1);
     world.put("/ada/film", &content).await;
     let dir = world.dir.path().join("down");
@@ -58,8 +59,7 @@ async fn a_download_goes_on_where_it_was() {
     };
     let cluster = Arc::clone(&world.cluster);
     *world.cluster.before_get.lock().unwrap() = Some(Box::new(move || {
-        (cluster.calls("get_chunk") >= SLOTS_AHEAD as u64)
-            .then(|| tonic::Status::unavailable("gone"))
+        (cluster.calls("get_chunk") >= served as u64).then(|| tonic::Status::unavailable("gone"))
     }));
     get().await.unwrap_err();
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1, "a part is kept");
