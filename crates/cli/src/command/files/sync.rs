@@ -67,7 +67,7 @@ fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, 
         }),
         (false, false) => Err(ClientError::Invalid {
             what: format!(
-                "one path must be remote and start with one of these homes: /{}; another home is listed only while something in it is shared with you",
+                "one path must be remote and start with one of these homes: /{}; a home is listed only while you have access to something in it",
                 homes.join(", /")
             ),
         }),
