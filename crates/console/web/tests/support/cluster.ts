@@ -10,8 +10,9 @@ export type Mode = "local" | "gateway";
 export const PASSWORD = "correct horse battery staple";
 const PROGRAM = resolve(process.env.COFFER ?? "../../../target/debug/coffer");
 
+/** The headless shell is Chromium without its user interface, which every new profile would otherwise load. */
 export function chromium() {
-  const found = (process.env.PATH ?? "").split(":").map((dir) => join(dir, "chromium"));
+  const found = (process.env.PATH ?? "").split(":").map((dir) => join(dir, "chromium-headless-shell"));
   return process.env.CHROMIUM ?? found.find(existsSync);
 }
 
