@@ -27,7 +27,7 @@ pub mod mount;
 pub mod networks;
 
 /// Everything a test waits for comes within this time, or the test fails.
-const PATIENCE: Duration = Duration::from_secs(90);
+pub const PATIENCE: Duration = Duration::from_secs(90);
 /// How often a condition is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Long waits for an expensive condition, such as one that starts a process, back off to this interval.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use coffer_chaos::networks::Networks;
-use coffer_chaos::{Cluster, coffer_binary, noise, password, wait_for};
+use coffer_chaos::{Cluster, PATIENCE, coffer_binary, noise, password, wait_for};
 use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
@@ -24,6 +24,7 @@ use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
+use tokio::task::block_in_place;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
@@ -180,7 +181,6 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
     for user in ["alice", "bob", "carol"] {
         cluster.coffer(user, &["register", user]).unwrap();
     }
-    let _honest = Peer::of(&cluster, "alice", &[]);
     let film = cluster.work_dir().unwrap().join("film");
     fs::write(&film, noise(1, 4 * MIB)).unwrap();
     cluster.coffer("alice", &["put", film.to_str().unwrap(), "/alice/film"]).unwrap();
@@ -216,17 +216,17 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
         let bob = cluster.log_in("bob", "thief").await.unwrap();
         bob.heartbeat(beat.clone()).await.unwrap_err();
 
-        let (proof, request) = loop {
-            let got = cluster.work_dir().unwrap().join("got");
-            let args = ["get", "--force", "/alice/film", got.to_str().unwrap()];
-            let get = cluster.command("bob", &args).unwrap();
-            let got = tokio::task::spawn_blocking(move || { get }.output().unwrap());
-            assert!(got.await.unwrap().status.success(), "a trap costs one chunk");
-            if let Some(seen) = collector.0.lock().unwrap().take() {
-                break seen;
-            }
-            carol.heartbeat(beat.clone()).await.unwrap();
-        };
+        // The trap must be the only source: an honest peer may rank first for every chunk.
+        let got = cluster.work_dir().unwrap().join("got");
+        let get = ["get", "--force", "/alice/film", got.to_str().unwrap()];
+        let (proof, request) = block_in_place(|| {
+            wait_for("a request to the trap", || {
+                runtime.block_on(carol.heartbeat(beat.clone()))?;
+                cluster.coffer("bob", &get).expect("a trap costs one chunk");
+                Ok(collector.0.lock().unwrap().take())
+            })
+        })
+        .unwrap();
         let gateway = channel(&cluster, &cluster.address);
         let asked = with_proof(pb::ReadRequest::default(), &proof);
         let refused = DirectoryServiceClient::new(gateway.clone()).read(asked).await.unwrap_err();
@@ -235,6 +235,8 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
         let refused = ChunkServiceClient::new(gateway).get_chunks(asked).await.unwrap_err();
         assert_eq!(refused.code(), Code::Unauthenticated, "{refused:?}");
 
+        let _honest = Peer::of(&cluster, "alice", &[]);
+        cluster.coffer("alice", &get).unwrap();
         let file = beat.files[0].clone();
         let honest = honest_machine(&carol, file).await;
         let asked = with_proof(request, &proof);
@@ -249,7 +251,9 @@ async fn honest_machine(
     session: &coffer_client::Session,
     file: pb::VersionOfFile,
 ) -> coffer_service::grpc::channel::Channel {
+    let began = Instant::now();
     loop {
+        assert!(began.elapsed() < PATIENCE, "no peer announces the file");
         let request = pb::FindSourcesRequest { files: vec![file.clone()], fetching: false };
         let found = session.find_sources(request).await.unwrap();
         if let Some(source) = found.sources.first() {
