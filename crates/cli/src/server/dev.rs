@@ -32,6 +32,7 @@ use crate::provision::bootstrap::{Founded, Process, Role, authority_file, load};
 use crate::server::dev::folder::{Size, load_or_found};
 use crate::server::supervisor::{Kind, Running, Starter, log_of, stop_all};
 use crate::ui::logging::LogArgs;
+use crate::ui::output::print;
 use crate::ui::sizes;
 
 /// How long a new cluster may take until it serves.
@@ -64,7 +65,6 @@ pub(crate) struct DevArgs {
 }
 
 /// Runs the cluster until SIGINT or SIGTERM.
-#[allow(clippy::print_stdout)]
 pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     let shutdown = Shutdown::new();
     shutdown.listen_for_signals().context("cannot listen for signals")?;
@@ -82,7 +82,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     }
 
     let renew_at = certificates::renew_due(&dir, SystemTime::now())?;
-    println!("cluster {}", founded.cluster);
+    print(format!("cluster {}", founded.cluster));
     let mut running = start_all(&starter, &founded).await?;
     let served = tokio::select! {
         () = shutdown.cancelled() => None,
@@ -115,16 +115,19 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     let links = async {
         // A script's standard input is not ours to read.
         match web.as_ref().filter(|_| std::io::stdin().is_terminal()) {
-            Some(web) => web.show_links(|link| println!("  {link}")).await,
+            Some(web) => web.show_links(|link| print(format!("  {link}"))).await,
             None => std::future::pending().await,
         }
     };
     let watched = watch(&starter, running, args.restart_after, renew_at, &shutdown);
     let (running, _) =
         tokio::try_join!(watched, async { Ok(shutdown.token().run_until_cancelled(links).await) })?;
-    println!("stopping");
+    print("stopping");
     stop_all(running).await;
-    println!("stopped; your data is kept. Restart with `coffer dev --dir {}`", args.dir.display());
+    print(format!(
+        "stopped; your data is kept. Restart with `coffer dev --dir {}`",
+        args.dir.display()
+    ));
     Ok(())
 }
 
@@ -314,7 +317,6 @@ async fn wait_until_ready(
     }
 }
 
-#[allow(clippy::print_stdout)]
 fn announce(
     dir: &Path,
     founded: &Founded,
@@ -324,34 +326,33 @@ fn announce(
 ) {
     let Some(gateway) = founded.gateway() else { return };
     let authority = authority_file(dir);
-    println!("ready after {:.1} s", took.as_secs_f64());
-    println!("  address      {gateway}");
-    println!("  certificate  {}", authority.display());
-    println!("  logs         {}/<server>/log", dir.display());
-    println!();
+    print(format!("ready after {:.1} s", took.as_secs_f64()));
+    print(format!("  address      {gateway}"));
+    print(format!("  certificate  {}", authority.display()));
+    print(format!("  logs         {}/<server>/log", dir.display()));
+    print("");
     if let Some(link) = console {
         let renewal = if std::io::stdin().is_terminal() { "; Enter prints a new one" } else { "" };
-        println!("open the web console (the link works once, for two minutes{renewal}):");
-        println!("  {link}");
-        println!();
+        print(format!("open the web console (the link works once, for two minutes{renewal}):"));
+        print(format!("  {link}"));
+        print("");
     }
-    println!("try this in another terminal:");
-    println!("  export COFFER_SERVER={gateway} COFFER_CA={}", authority.display());
-    println!("  coffer register alice");
-    println!("  coffer put README.md /alice/README.md");
-    println!();
+    print("try this in another terminal:");
+    print(format!("  export COFFER_SERVER={gateway} COFFER_CA={}", authority.display()));
+    print("  coffer register alice");
+    print("  coffer put README.md /alice/README.md");
+    print("");
     if let Some([prometheus, grafana]) = monitoring {
-        println!("to monitor it, run each command in its own terminal:");
-        println!("  {prometheus}");
-        println!("  {grafana}");
-        println!("then open http://127.0.0.1:3000/d/coffer-overview (admin, admin)");
-        println!();
+        print("to monitor it, run each command in its own terminal:");
+        print(format!("  {prometheus}"));
+        print(format!("  {grafana}"));
+        print("then open http://127.0.0.1:3000/d/coffer-overview (admin, admin)");
+        print("");
     }
-    println!("Ctrl-C stops the cluster.");
+    print("Ctrl-C stops the cluster.");
 }
 
 /// Starts again what dies, until shutdown; gives back what runs then.
-#[allow(clippy::print_stdout)]
 async fn watch(
     starter: &Starter,
     running: Vec<Running>,
@@ -377,7 +378,7 @@ async fn watch(
                 // `coffer node` and `coffer member` change the list.
                 let listed = load(&starter.dir)?.processes;
                 for process in listed.iter().filter(|process| !known.contains(&process.name)) {
-                    println!("{} added", process.name);
+                    print(format!("{} added", process.name));
                     alive.push(Watched::new(starter.start(process)?, gone.clone()));
                 }
                 known.extend(listed.iter().map(|process| process.name.clone()));
@@ -388,14 +389,14 @@ async fn watch(
                 alive = kept;
                 let mut stopping = Vec::new();
                 for watched in taken_out {
-                    println!("{} removed", watched.process.name);
+                    print(format!("{} removed", watched.process.name));
                     stopping.extend(watched.release().await);
                 }
                 stop_all(stopping).await;
                 continue;
             }
         };
-        println!("{} exited: {how}", process.name);
+        print(format!("{} exited: {how}", process.name));
         alive.retain(|watched| watched.process.name != process.name);
         if restart_after > 0 {
             tokio::select! {
@@ -404,7 +405,7 @@ async fn watch(
             }
             let listed = load(&starter.dir)?.processes;
             if listed.iter().any(|listed| listed.name == process.name) {
-                println!("restarting {}", process.name);
+                print(format!("restarting {}", process.name));
                 alive.push(Watched::new(starter.start(&process)?, gone.clone()));
             }
         }

@@ -1,7 +1,5 @@
 //! What commands print: text for people, JSON for programs.
 
-#![allow(clippy::print_stdout, clippy::print_stderr)]
-
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::io::{self, BufRead as _, Read as _, Write as _};
@@ -30,7 +28,7 @@ const ANSWER_BYTES_MAX: u64 = 64;
 /// Says something about a file that is no failure.
 pub(crate) fn note_file(path: &str, note: Note) {
     if !is_for_programs() {
-        eprintln!("{}: {note}", text::one_line(path));
+        print_error(format!("{}: {note}", text::one_line(path)));
         return;
     }
     let kind = match note {
@@ -126,7 +124,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
     if is_for_programs() {
         json_remark(&exit::json(number, message));
     } else {
-        eprintln!("coffer: {}", text::lines(message));
+        print_error(format!("coffer: {}", text::lines(message)));
     }
 }
 
@@ -135,7 +133,11 @@ pub(crate) fn report_file(path: &str, error: &ClientError) {
     note_suspicion(error);
     exit::reported(exit::number(error));
     if !is_for_programs() {
-        eprintln!("coffer: {}: {}", text::one_line(path), text::lines(&error.to_string()));
+        print_error(format!(
+            "coffer: {}: {}",
+            text::one_line(path),
+            text::lines(&error.to_string())
+        ));
         return;
     }
     let mut value = exit::json(exit::number(error), &error.to_string());
@@ -155,18 +157,18 @@ pub(crate) fn remark(text: &str) {
     if is_for_programs() {
         json_remark(&json!({ "remark": text }));
     } else {
-        eprintln!("{}", text::lines(text));
+        print_error(text::lines(text));
     }
 }
 
 /// The same for programs.
 pub(crate) fn json_remark(value: &Value) {
-    eprintln!("{}", json_text(value));
+    print_error(json_text(value));
 }
 
 /// Asks whoever sits at the terminal; anything but yes is no.
 pub(crate) fn asked(question: &str) -> io::Result<bool> {
-    eprint!("{} (yes/no) ", text::lines(question));
+    write!(io::stderr(), "{} (yes/no) ", text::lines(question))?;
     io::stderr().flush()?;
     let mut answer = String::new();
     io::stdin().lock().take(ANSWER_BYTES_MAX).read_line(&mut answer)?;
@@ -231,6 +233,11 @@ pub(crate) fn print(text: impl Display) {
         }
         _ => {}
     }
+}
+
+/// Prints a line to standard error. A failure cannot be reported anywhere, and must not change the exit code.
+fn print_error(text: impl Display) {
+    let _ = writeln!(io::stderr(), "{text}");
 }
 
 pub(crate) const fn kind_name(kind: Kind) -> &'static str {

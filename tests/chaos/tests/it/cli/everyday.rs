@@ -135,6 +135,31 @@ fn the_folder_of_a_cluster_can_be_moved() {
     start_and_stop("three");
 }
 
+/// Goal: a reader that exits early, as `head` does, changes no exit code.
+#[test]
+fn closed_output_pipes_do_not_crash_commands() {
+    let work = tempfile::tempdir().unwrap();
+    let command = || {
+        let mut dev = Command::new(coffer_binary().unwrap());
+        dev.args(["dev", "--listen", "127.0.0.1:0", "--dir"]).arg(work.path()).stdin(Stdio::null());
+        dev
+    };
+    let mut dev = command().stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(dev.stdout.take().unwrap()).lines();
+    let is_ready = lines.any(|line| line.unwrap().starts_with("Ctrl-C"));
+    drop(lines);
+
+    // The directory is in use, so both of these fail.
+    let expected = command().output().unwrap().status;
+    let (_, closed) = std::io::pipe().unwrap();
+    let unread = command().stderr(closed).status().unwrap();
+
+    kill_process(Pid::from_child(&dev), Signal::INT).unwrap();
+    assert!(dev.wait().unwrap().success() && is_ready);
+    assert!(!expected.success());
+    assert_eq!(unread, expected);
+}
+
 /// Goal: a folder with odd names is stored whole and comes back whole, and no name drives a terminal or makes a line of its own.
 #[test]
 fn names_with_control_characters() {
