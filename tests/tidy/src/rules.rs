@@ -1,6 +1,6 @@
 //! What source files must and must not contain.
 
-use crate::{all_sources, is_test, production, read};
+use crate::{all_sources, is_test, production, read, root};
 
 #[test]
 fn every_module_says_what_it_is() {
@@ -55,5 +55,22 @@ fn no_test_is_ignored() {
             "{} ignores a test",
             path.display()
         );
+    }
+}
+
+#[test]
+fn debug_assertions_are_enabled_where_they_are_used() {
+    let profiles = read("Cargo.toml");
+    for (path, code) in
+        production(&["crates", "proto/src", "storage-node", "metadata-raft", "gateway"])
+    {
+        if !code.contains("debug_assert") {
+            continue;
+        }
+        let mut manifests = path.ancestors().map(|dir| dir.join("Cargo.toml"));
+        let manifest = read(manifests.find(|it| root().join(it).exists()).unwrap());
+        let package = manifest.split('"').nth(1).unwrap();
+        let setting = format!("[profile.dev.package.{package}]\ndebug-assertions = true\n");
+        assert!(profiles.contains(&setting), "{} needs in Cargo.toml:\n{setting}", path.display());
     }
 }

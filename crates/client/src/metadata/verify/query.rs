@@ -134,7 +134,8 @@ impl Connection {
 
     /// As [`Self::read`], but the authors may still be unknown.
     pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
-        debug_assert!(queries.len() <= QUERIES_PER_READ);
+        #[cfg(test)]
+        assert!(queries.len() <= QUERIES_PER_READ);
         let asked = queries.len();
         let min_revision = self.seen.revision();
         let request = pb::ReadRequest {
