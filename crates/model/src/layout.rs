@@ -184,8 +184,15 @@ impl Layout {
 
     /// The nodes that hold any partition, ascending.
     pub fn holders_all(&self) -> BTreeSet<NodeId> {
-        let used: BTreeSet<u16> = self.table.iter().copied().collect();
-        used.into_iter().map(|index| self.nodes[usize::from(index)]).collect()
+        let mut is_used = vec![false; self.nodes.len()];
+        for index in &self.table {
+            is_used[usize::from(*index)] = true;
+        }
+        self.nodes
+            .iter()
+            .zip(is_used)
+            .filter_map(|(node, is_used)| is_used.then_some(*node))
+            .collect()
     }
 
     /// All partitions, in order.
