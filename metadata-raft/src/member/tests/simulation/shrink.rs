@@ -17,8 +17,13 @@ enum Part {
     Round(usize, usize),
 }
 
-/// The shortest run that was found to go wrong as well, and what comes of it.
-pub(super) fn shrink(files: &Files, script: &Script, verdict: Verdict) -> (Script, Verdict) {
+/// The shortest run that was found to go wrong as well, and what comes of it. The search ends at one that `is_short`.
+pub(super) fn shrink(
+    files: &Files,
+    script: &Script,
+    verdict: Verdict,
+    is_short: impl Fn(&Verdict) -> bool,
+) -> (Script, Verdict) {
     let rounds = (0..CLIENTS).flat_map(|it| (0..script.length.rounds).map(move |at| (it, at)));
     let mut parts: Vec<Part> = (0..verdict.faults).map(Part::Fault).collect();
     parts.extend(rounds.map(|(client, at)| Part::Round(client, at)));
@@ -29,7 +34,7 @@ pub(super) fn shrink(files: &Files, script: &Script, verdict: Verdict) -> (Scrip
     while size > 0 {
         let mut at = 0;
         while at < parts.len() {
-            if tries == TRIES_MAX {
+            if tries == TRIES_MAX || is_short(&shortest.1) {
                 return shortest;
             }
             tries += 1;

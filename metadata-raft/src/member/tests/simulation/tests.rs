@@ -50,7 +50,7 @@ fn describe(script: &Script, verdict: &Verdict) -> String {
 /// Tells of a run that went wrong, and of the shortest one that was found to go wrong as well.
 fn tell(files: &Files, script: &Script, verdict: Verdict) {
     println!("COFFER_SEED={}: {:#?}", script.seed, verdict.wrong);
-    let (shortest, verdict) = shrink(files, script, verdict);
+    let (shortest, verdict) = shrink(files, script, verdict, |_| false);
     println!("it still goes wrong without {:?}: {:#?}", shortest.left_out, verdict.wrong);
     for line in &verdict.story {
         println!("  {line}");
@@ -193,7 +193,8 @@ fn a_deleted_entry_that_comes_back_is_noticed_and_its_run_shrinks() {
     let files = Files::founded();
     let (script, verdict) = noticed(&files, Kind::Mixed, Flaw::ForgetsTombstones, BY);
     let (faults, records) = (verdict.faults, verdict.records);
-    let (shortest, verdict) = shrink(&files, &script, verdict);
+    let is_halved = |it: &Verdict| it.faults <= faults / 2 && it.records <= records / 2;
+    let (shortest, verdict) = shrink(&files, &script, verdict, is_halved);
     for line in verdict.wrong.iter().chain(&verdict.story) {
         println!("  {line}");
     }

@@ -1,13 +1,14 @@
 //! The faults: which there are, whom they can meet, how they are brought about, and how they end.
 
 use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::faults::Failure;
 use coffer_chaos::wait_for;
 use coffer_history::Numbers;
-use rustix::fs::statvfs;
+use rustix::fs::{FallocateFlags, fallocate, statvfs};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::damage::{Damage, How, Part};
@@ -357,13 +358,19 @@ fn fill(stage: &Stage, name: &str) -> Result<Undo> {
     let room = statvfs(&volume)?;
     let free = room.f_bavail * room.f_frsize;
     let left = if name.starts_with("storage") { LEFT_BYTES } else { 0 };
-    let file = fs::File::create(volume.join("filler"))?;
+    let mut file = fs::File::create(volume.join("filler"))?;
     let zeros = vec![0_u8; 1 << 20];
     let mut rest = free.saturating_sub(left);
+    // Most of it is only allocated, which spares the kernel a gigabyte of zeros.
+    let allocated = rest.saturating_sub(LEFT_BYTES);
+    if fallocate(&file, FallocateFlags::empty(), 0, allocated).is_ok() {
+        file.seek(SeekFrom::End(0))?;
+        rest -= allocated;
+    }
     while rest > 0 {
         let piece = rest.min(zeros.len() as u64);
         // The process writes, too, and may have the rest.
-        if std::io::Write::write_all(&mut &file, &zeros[..usize::try_from(piece)?]).is_err() {
+        if file.write_all(&zeros[..usize::try_from(piece)?]).is_err() {
             break;
         }
         rest -= piece;
