@@ -65,7 +65,7 @@ impl Seal {
             }
         }
         let sealed = seal(self.write)?;
-        assert_eq!(u32::try_from(sealed.bytes().len()), Ok(length));
+        debug_assert_eq!(u32::try_from(sealed.bytes().len()), Ok(length));
         let (chunk, write, scheme) = (sealed.id(), self.write, Redundancy::Replicas);
         Ok(Some((sealed.into(), SlotChunk { chunk, length, write, generation, scheme })))
     }

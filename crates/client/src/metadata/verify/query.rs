@@ -134,8 +134,7 @@ impl Connection {
 
     /// As [`Self::read`], but the authors may still be unknown.
     pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
-        #[cfg(test)]
-        assert!(queries.len() <= QUERIES_PER_READ);
+        debug_assert!(queries.len() <= QUERIES_PER_READ);
         let asked = queries.len();
         let min_revision = self.seen.revision();
         let request = pb::ReadRequest {

@@ -39,7 +39,7 @@ const GATEWAY: &str = "coffer-gateway";
 const GATEWAY_NAME: &str = "coffer-gateway.coffer.svc";
 const PASSWORD: &str = "a password of five words";
 /// The worker runs for minutes and would otherwise occupy a whole core.
-const WORKER_PAUSE: Duration = Duration::from_millis(200);
+const WORKER_PAUSE: Duration = Duration::from_millis(50);
 
 /// Somebody who uses the release from inside the cluster.
 struct Alice {
