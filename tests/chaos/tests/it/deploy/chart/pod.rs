@@ -574,14 +574,12 @@ fn mounts(
     let mut lines = vec![format!("mount -t tmpfs -o mode=0755 pod {}", quoted(&root))];
     let mut bind = |from: &Path, at: &str, read_only: bool| {
         let to = root.join(at.trim_start_matches('/'));
-        let (from, to, folder) =
-            (quoted(from), quoted(&to), to.parent().map(quoted).unwrap_or_default());
-        lines.push(format!("mkdir -p {folder}"));
-        lines.push(format!("if [ -d {from} ]; then mkdir -p {to}; else : > {to}; fi"));
-        lines.push(format!("mount --bind {from} {to}"));
-        if read_only {
-            lines.push(format!("mount -o remount,bind,ro {to}"));
+        let (folder, to) = (to.parent().map(quoted).unwrap_or_default(), quoted(&to));
+        if !from.is_dir() {
+            lines.push(format!("[ -d {folder} ] || mkdir -p {folder}; : > {to}"));
         }
+        let mode = if read_only { ",ro" } else { "" };
+        lines.push(format!("mount -o X-mount.mkdir,bind{mode} {} {to}", quoted(from)));
     };
     for part in fs::read_dir(&around.image.dir)? {
         let part = part?;
