@@ -60,7 +60,8 @@ impl Client {
     ) -> std::io::Result<Self> {
         let numbers = Numbers::of(seed ^ (number as u64 + 1) << 32);
         let pen = Pen { client: number, ledger: Arc::clone(ledger) };
-        let local = tempfile::Builder::new().prefix("coffer-client").tempdir()?;
+        // Unlike a disk, tmpfs reads the holes of a sparse file without filling the page cache with zeros.
+        let local = tempfile::Builder::new().prefix("coffer-client").tempdir_in("/dev/shm")?;
         Ok(Self { session, way, numbers, pen, local })
     }
 
