@@ -287,6 +287,7 @@ pub(crate) fn trash_item(item: TrashItem, names: &Names) -> pb::TrashItem {
         gone: Some(gone(&left, names)),
         kept_until: Some(timestamp_ms(item.kept_until.unix_ms())),
         revision: item.revision,
+        replaced: false,
     }
 }
 
@@ -335,6 +336,8 @@ pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
         etag: stat.etag.unwrap_or_default(),
         sha256: Bytes::new(),
         has_access_list: stat.has_access_list,
+        restricted: stat.is_restricted,
+        id: stat.inode.map(|inode| inode.to_string()).unwrap_or_default(),
     }
 }
 

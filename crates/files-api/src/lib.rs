@@ -447,6 +447,7 @@ impl FilesService for Files {
             if_etag: message.if_etag,
             modified_at: message.modified_at,
             parents: message.parents,
+            base: message.base,
         };
         let Choices { options, parents } = Choices::of(&start)?;
         let bytes = match content {
@@ -740,7 +741,10 @@ impl FilesService for Files {
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let moved = session.rename_if(&from, &to, &guards).await;
         let effects = moved.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::MoveResponse { access: access_effects(&effects) }))
+        Ok(Response::new(pb::MoveResponse {
+            access: access_effects(&effects),
+            removed: Vec::new(),
+        }))
     }
 
     async fn copy(
@@ -752,7 +756,7 @@ impl FilesService for Files {
         let guards = Guards { source: message.if_etag, target: message.if_target_etag };
         let copied = session.copy_if(&from, &to, message.recursive, &guards, &Silent).await;
         copied.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::CopyResponse {}))
+        Ok(Response::new(pb::CopyResponse::default()))
     }
 
     async fn remove(
@@ -812,6 +816,7 @@ impl FilesService for Files {
                 kept: back.failures.into_iter().map(|(path, _)| path).collect(),
                 revision_before: back.revision,
                 access: access_effects(&back.access),
+                ..Default::default()
             }));
         }
         if message.dry_run || message.dry_run_revision > 0 {

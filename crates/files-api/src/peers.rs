@@ -93,7 +93,7 @@ impl Files {
             published.map_err(|error| self.rejected_by(&hash, &error, rule))?.exact()
         };
         let (names, removed) = (Vec::from_iter(preview.visible), Vec::from_iter(preview.removed));
-        Ok(Response::new(pb::PublishResponse { path, names, removed }))
+        Ok(Response::new(pb::PublishResponse { path, names, removed, ..Default::default() }))
     }
 
     /// Handles `PeersService.Unpublish`.
@@ -149,7 +149,7 @@ impl Files {
             None => return Err(invalid("ARGUMENT_INVALID", "specify `text` or `path`")),
         };
         let number = number.map_err(|error| self.refused(&call.hash, &error))?;
-        Ok(Response::new(pb::SendMessageResponse { number }))
+        Ok(Response::new(pb::SendMessageResponse { number, restricted: Vec::new() }))
     }
 
     /// Handles `PeersService.MarkRead`.

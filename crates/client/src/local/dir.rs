@@ -170,6 +170,7 @@ impl LocalDir {
             target,
             etag: None,
             has_access_list: false,
+            is_restricted: false,
         }))
     }
 

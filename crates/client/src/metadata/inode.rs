@@ -551,6 +551,11 @@ impl Metadata {
             target: None,
             etag: Some(found.etag()),
             has_access_list: found.entry.is_vault_root(),
+            is_restricted: found.is_closed()
+                || found.entry.is_vault_root()
+                    && found.vault.shared().is_some_and(|list| {
+                        list.leaf.restricted && !list.members.iter().any(|it| it.is_everybody())
+                    }),
         };
         if let Some(attrs) = &found.attrs {
             let attrs = open_attributes(cluster, inode, found.secret.keys()?, attrs)?;

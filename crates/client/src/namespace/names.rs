@@ -529,5 +529,6 @@ fn top() -> Stat {
         target: None,
         etag: None,
         has_access_list: false,
+        is_restricted: false,
     }
 }

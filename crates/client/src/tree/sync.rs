@@ -370,6 +370,7 @@ mod tests {
             target,
             etag,
             has_access_list: false,
+            is_restricted: false,
         }
     }
 

@@ -28,6 +28,8 @@ pub struct Stat {
     pub etag: Option<String>,
     /// Whether it has an access list of its own.
     pub has_access_list: bool,
+    /// Whether only the users on that list have access. False for a public directory.
+    pub is_restricted: bool,
 }
 
 /// One name of a directory.

@@ -492,5 +492,6 @@ fn stat_of(found: &fs::Metadata, target: Option<Vec<u8>>) -> Stat {
         target,
         etag: None,
         has_access_list: false,
+        is_restricted: false,
     }
 }

@@ -163,12 +163,12 @@ async fn attempt(
         }
         "FilesService/MakeDirectory" => {
             let path = format!("{path}-directory");
-            let request = pb::MakeDirectoryRequest { path, parents: false };
+            let request = pb::MakeDirectoryRequest { path, parents: false, base: None };
             files.make_directory(with_token(token, request)).await?;
         }
         "FilesService/MakeSymlink" => {
             let (path, target) = (format!("{path}-link"), file.to_owned());
-            let request = pb::MakeSymlinkRequest { path, target };
+            let request = pb::MakeSymlinkRequest { path, target, base: None };
             files.make_symlink(with_token(token, request)).await?;
         }
         "FilesService/Move" => {
@@ -268,7 +268,8 @@ fn every_call_asks_for_the_role_it_needs() {
             register(&channel, name).await;
         }
         for directory in ["/owner/team", "/owner/private"] {
-            let request = pb::MakeDirectoryRequest { path: directory.to_owned(), parents: false };
+            let request =
+                pb::MakeDirectoryRequest { path: directory.to_owned(), parents: false, base: None };
             let mut files = FilesServiceClient::new(channel.clone());
             files.make_directory(with_token(&owner, request)).await.unwrap();
         }
@@ -334,7 +335,8 @@ fn the_permissions_api_tells_who_has_access_and_why() {
         let bob = register(&channel, "bob").await;
         let mut permissions = PermissionsServiceClient::new(channel.clone());
         let plan = "/alice/team/plan";
-        let request = pb::MakeDirectoryRequest { path: "/alice/team".to_owned(), parents: false };
+        let request =
+            pb::MakeDirectoryRequest { path: "/alice/team".to_owned(), parents: false, base: None };
         let mut files = FilesServiceClient::new(channel.clone());
         files.make_directory(with_token(&alice, request)).await.unwrap();
         put(&channel, &alice, plan, "kept").await.unwrap();

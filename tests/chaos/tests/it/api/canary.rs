@@ -306,7 +306,7 @@ async fn use_the_files_api(channel: &Channel, canaries: &mut Canaries) -> Vec<Ve
 
     let folder = "/gwen/canary-folder-07aa".to_owned();
     let notes = format!("{folder}/canary-notes-5d1f.txt");
-    let make = pb::MakeDirectoryRequest { path: folder.clone(), parents: false };
+    let make = pb::MakeDirectoryRequest { path: folder.clone(), parents: false, base: None };
     client.make_directory(with_token(token, make)).await.unwrap();
     let put = |path: &str, text: String, request_id: &str| {
         let content = Some(pb::put_request::Content::Text(text));

@@ -144,7 +144,8 @@ fn a_user_in_gateway_custody_has_files_with_versions() {
         let mut client = files(&channel);
 
         // Directories, puts and what they say.
-        let deep = pb::MakeDirectoryRequest { path: "/alice/a/b".to_owned(), parents: true };
+        let deep =
+            pb::MakeDirectoryRequest { path: "/alice/a/b".to_owned(), parents: true, base: None };
         client.make_directory(with_token(&token, deep)).await.unwrap();
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "first").await.unwrap(), 1);
         assert_eq!(put(&channel, &token, "/alice/a/b/notes", "second").await.unwrap(), 2);
@@ -325,7 +326,8 @@ fn a_file_keeps_its_time_and_can_be_compared() {
 
         // A link is kept as it is.
         let (path, target) = ("/alice/link".to_owned(), "new/below/put".to_owned());
-        let link = pb::MakeSymlinkRequest { path: path.clone(), target: target.clone() };
+        let link =
+            pb::MakeSymlinkRequest { path: path.clone(), target: target.clone(), base: None };
         client.make_symlink(with_token(&token, link.clone())).await.unwrap();
         let stat = pb::StatRequest { path, ..Default::default() };
         let made = client.stat(with_token(&token, stat)).await.unwrap().into_inner().file.unwrap();
@@ -716,6 +718,7 @@ fn plaintext_of_gateway_custody_is_in_no_file_of_any_server() {
         let directory = pb::MakeDirectoryRequest {
             path: "/alice/canary-folder-07aa".to_owned(),
             parents: false,
+            base: None,
         };
         files(&channel).make_directory(with_token(&token, directory)).await.unwrap();
         let path = "/alice/canary-folder-07aa/canary-name-5d1f.txt";

@@ -49,11 +49,13 @@ fn the_cli_and_the_api_have_the_same_effects() {
         assert_eq!(listed, [("a.jpg", ""), ("b.jpg", ""), ("", ""), ("album", ""), ("", "team")]);
         assert_eq!(inbox.messages[3].kind(), pb::FileKind::Directory);
 
-        let request = pb::MakeDirectoryRequest { path: "/carol/d".into(), parents: false };
+        let request =
+            pb::MakeDirectoryRequest { path: "/carol/d".into(), parents: false, base: None };
         files(&channel).make_directory(with_token(&carol, request)).await.unwrap();
         put(&channel, &carol, "/carol/d/f", "content").await.unwrap();
         let content = Some(Content::Path("/carol/d".into()));
-        let request = pb::SendMessageRequest { to: "alice".into(), content, recursive: true };
+        let request =
+            pb::SendMessageRequest { to: "alice".into(), content, recursive: true, dry_run: false };
         peers.send_message(with_token(&carol, request)).await.unwrap();
         assert!(alice("receive in", 0).contains("receive --from carol"));
         alice("receive in --from carol", 0);
@@ -113,7 +115,10 @@ async fn errors_name_their_cause(channel: &Channel, bob: &str) {
     permissions.create_group(with_token(bob, request)).await.unwrap();
     let text = |to: &str, bytes| {
         let content = Some(Content::Text("x".repeat(bytes)));
-        with_token(bob, pb::SendMessageRequest { to: to.into(), content, recursive: false })
+        with_token(
+            bob,
+            pb::SendMessageRequest { to: to.into(), content, recursive: false, dry_run: false },
+        )
     };
     let publish =
         pb::PublishRequest { path: "/bob/f".into(), about: "x".repeat(1001), ..Default::default() };

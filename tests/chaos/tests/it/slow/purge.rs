@@ -210,7 +210,7 @@ fn the_files_api_purges_for_the_owner_with_the_password() {
         files
             .make_directory(with_token(
                 &alice,
-                pb::MakeDirectoryRequest { path: path(), parents: false },
+                pb::MakeDirectoryRequest { path: path(), parents: false, base: None },
             ))
             .await
             .unwrap();

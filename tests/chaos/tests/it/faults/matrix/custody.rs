@@ -107,8 +107,10 @@ impl Custody {
     async fn live(&self, size: Size) -> Option<()> {
         let value = self.pen.ledger.value(size);
         let folder = format!("/bob/{value}");
-        let (began, request) =
-            (self.now(), pb::MakeDirectoryRequest { path: folder.clone(), parents: true });
+        let (began, request) = (
+            self.now(),
+            pb::MakeDirectoryRequest { path: folder.clone(), parents: true, base: None },
+        );
         let made = self.files().make_directory(self.request(request)).await;
         self.answered(began, made)?;
         let [first, copied, moved] =
