@@ -7,11 +7,11 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, GroupLeaf, Role, VaultLeaf};
 use coffer_model::time::LogTime;
 
-use crate::apply::tree::Place;
+use crate::apply::tree::{Level, Place};
 use crate::query::last_name;
 use crate::state::{
-    AccessRecord, AccessRow, InodeState, ListedGroup, Row, VaultState, access_key, after_prefix,
-    entry_key, load, parse,
+    AccessRecord, AccessRow, Continuity, InodeState, ListedGroup, Row, VaultState, access_key,
+    after_prefix, continuity_key, entry_key, load, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -190,19 +190,34 @@ pub(crate) fn reader(
     if grants.iter().any(administers) || owner(tables, &place.home)? == Some(who) {
         return Ok(Some(Reader { role, since: 0 }));
     }
-    // From the place upwards: whatever came into a vault later than a person is as new to them as they are to it.
-    let (mut since, mut came) = (u64::MAX, 0);
-    for level in &place.levels {
-        let adopted: Option<u64> = load(tables, Table::Adopted, level.inode.as_bytes())?;
-        if grants.iter().any(|grant| grant.vault == level.inode) {
-            since = since.min(listed_since(tables, who, &level.inode, now)?.max(came));
-        }
-        came = came.max(adopted.unwrap_or(0));
-        if let Some(vault) = shared_vault(tables, &level.inode)? {
-            came = came.max(vault.inherits_since);
-        }
+    let mut since = u64::MAX;
+    for Level { inode, .. } in place.levels.iter().rev() {
+        let is_granted = grants.iter().any(|grant| grant.vault == *inode);
+        let listed = if is_granted { listed_since(tables, who, inode, now)? } else { u64::MAX };
+        since = visible_since(tables, who, inode, since, listed)?;
     }
     Ok(Some(Reader { role, since }))
+}
+
+/// The log entry from which a user sees an inode's history, given the starts of their `inherited` access and of their
+/// access by the inode's own list.
+fn visible_since(
+    tables: &impl Tables,
+    who: PrincipalId,
+    inode: &InodeId,
+    inherited: u64,
+    listed: u64,
+) -> Result<u64, TableError> {
+    let adopted: Option<u64> = load(tables, Table::Adopted, inode.as_bytes())?;
+    let inherits_since = shared_vault(tables, inode)?.map(|vault| vault.inherits_since);
+    let Some(arrived) = adopted.max(inherits_since) else { return Ok(inherited.min(listed)) };
+    let continuity: Option<Continuity> = load(tables, Table::Adopted, &continuity_key(inode))?;
+    // Access that began after the change was interrupted.
+    let preserved = continuity.filter(|it| inherited.min(listed) <= it.at).and_then(|it| {
+        let index = it.readers.binary_search_by_key(&who, |(reader, _)| *reader).ok()?;
+        Some(it.readers[index].1)
+    });
+    Ok(preserved.unwrap_or(inherited.max(arrived)).min(listed))
 }
 
 /// The log entry since which somebody has access by the list of a vault: their own place on it, or that of a group. Who has it

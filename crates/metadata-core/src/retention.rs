@@ -5,10 +5,11 @@
 //! retention period later: moving an item does not bring it under a purge request, and restarts its retention period.
 
 pub(crate) mod children;
+pub(crate) mod predecessors;
 pub(crate) mod records;
 pub(crate) mod rules;
 mod scan;
 pub(crate) mod scope;
 
 pub use rules::{PurgeRequest, default_rule, has_any_rule, has_gap, pending_requests};
-pub use scan::{Scan, unfinished};
+pub use scan::{Scan, needs_scan, unfinished};

@@ -14,7 +14,7 @@ use coffer_model::time::LogTime;
 use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
-pub const CORE_VERSION_MAX: u32 = 10;
+pub const CORE_VERSION_MAX: u32 = 11;
 /// The version a new cluster begins with. A later one comes into force by an op, once every member
 /// understands it. It never changes: a member that applies the first entry of a log years later has to come
 /// to the state that those came to who applied it first.
@@ -41,6 +41,8 @@ pub const CORE_VERSION_REVOKE: u32 = 8;
 pub const CORE_VERSION_RETENTION: u32 = 9;
 /// The version from which members sign their answers. It changes no command.
 pub const CORE_VERSION_SIGNED: u32 = 10;
+/// The version from which a file's history outlasts saving by rename, and stays visible to users who keep access.
+pub const CORE_VERSION_CONTINUITY: u32 = 11;
 
 /// Which op set a leaf.
 #[derive(
@@ -266,6 +268,15 @@ pub struct AccessRow {
     pub time: LogTime,
 }
 
+/// The history of an item that stays visible after it was moved or its restriction changed.
+#[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
+pub struct Continuity {
+    /// The log sequence of the change.
+    pub at: u64,
+    /// The users who had access before and after it, ascending, with the log sequence from which each saw the history.
+    pub readers: Vec<(PrincipalId, u64)>,
+}
+
 /// A former key of a file or directory, as it is kept.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct KeptKey {
@@ -434,6 +445,11 @@ pub fn former_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
 /// principal ‖ vault.
 pub fn access_key(who: &PrincipalId, vault: &InodeId) -> Vec<u8> {
     [who.as_bytes().as_slice(), vault.as_bytes()].concat()
+}
+
+/// inode ‖ 0: the key of a [`Continuity`] in [`Table::Adopted`].
+pub fn continuity_key(inode: &InodeId) -> Vec<u8> {
+    [inode.as_bytes().as_slice(), &[0]].concat()
 }
 
 /// principal ‖ number of the renewal.

@@ -89,7 +89,7 @@ pub enum Table {
     Restricted = 38,
     /// principal → [`crate::state::Suspension`].
     Suspended = 39,
-    /// inode → the log sequence at which it came into its vault from another one.
+    /// inode → the log sequence at which it came into its vault from another one; inode ‖ 0 → [`crate::state::Continuity`].
     Adopted = 40,
     /// name of a group → row; its second payload is empty.
     Groups = 41,

@@ -6,7 +6,9 @@
 use std::time::Duration;
 
 use coffer_metadata_core::recovery::is_purging_suspended;
-use coffer_metadata_core::retention::{Scan, has_any_rule, pending_requests, unfinished};
+use coffer_metadata_core::retention::{
+    Scan, has_any_rule, needs_scan, pending_requests, unfinished,
+};
 use coffer_metadata_core::{Command, TableError, query};
 use coffer_model::log::SystemOp;
 use futures_util::future::join_all;
@@ -83,11 +85,12 @@ impl Retention {
     }
 
     async fn start_scans(&mut self) -> Option<()> {
-        let (now, policy, next_purge, request, has_rules) = self
+        let (now, policy, next_purge, request, (has_rules, needs_scan)) = self
             .read(|view| {
                 let request = pending_requests(view)?.into_iter().next();
                 let (now, policy) = (query::log_time(view)?, query::policy(view)?);
-                Ok((now, policy, query::next_purge(view)?, request, has_any_rule(view)?))
+                let work = (has_any_rule(view)?, needs_scan(view)?);
+                Ok((now, policy, query::next_purge(view)?, request, work))
             })
             .await?;
         let request_due = request.map(|request| request.due(policy.hold_ms));
@@ -101,7 +104,7 @@ impl Retention {
         if self.request.is_none() && request_due.is_some_and(|due| due <= now) {
             self.request = request.map(|request| Progress::of(Scan::of_request(&request)));
         }
-        if self.rules.is_none() && has_rules && self.next_rules_scan <= Instant::now() {
+        if self.rules.is_none() && needs_scan && self.next_rules_scan <= Instant::now() {
             self.rules = Some(Progress::of(Scan::of_rules()));
         }
         Some(())

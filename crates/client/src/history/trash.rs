@@ -26,7 +26,8 @@ struct Token {
 }
 
 impl Session {
-    /// What was removed below a path, the last first; with `replaced` also what gave its name to something else.
+    /// The items below a path that a purge of the trash would remove, most recent first. `replaced` adds the files that a
+    /// save has replaced, which count as versions.
     pub async fn trash(
         &self,
         path: &RemotePath,

@@ -39,6 +39,7 @@ use coffer_proto::v1 as pb;
 use coffer_service::cache::BoundedCache;
 
 pub(crate) use self::checkpoints::Checkpoints;
+pub(crate) use self::endings::SignedPurge;
 pub(crate) use self::history::{Held, PERIODS_MAX, VERSIONS_PAGE};
 use self::identity::Identity;
 pub(crate) use self::identity::user_record;

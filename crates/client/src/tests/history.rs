@@ -130,6 +130,19 @@ async fn the_trash_tells_where_things_were_and_until_when() {
     assert!(session.stat(&item.path).await.is_ok());
 }
 
+#[tokio::test]
+async fn the_trash_lists_a_deleted_folder_whose_name_was_reused() {
+    let world = World::new().await;
+    let (session, thesis, old) = (&world.session, path("/ada/thesis"), path("/ada/old"));
+    session.mkdir(&thesis, false).await.unwrap();
+    world.put("/ada/thesis/draft", b"draft").await;
+    session.remove(&thesis, true).await.unwrap();
+    session.mkdir(&thesis, false).await.unwrap();
+    let [row] = &session.trash(&path("/ada"), false).await.unwrap()[..] else { panic!() };
+    session.restore(&row.path, Which::Revision(row.revision), &old).await.unwrap();
+    assert_eq!(read(session, "/ada/old/draft").await.unwrap(), b"draft");
+}
+
 /// Goal: a path gives back what it held, whatever its file has become elsewhere.
 #[tokio::test]
 async fn what_was_moved_comes_back_as_it_left() {

@@ -59,6 +59,19 @@ async fn what_users_remove_move_purge_or_let_expire_is_explained() {
     assert_eq!(changes(&world.again("state").await, "/ada").await, ["/ada/docs/c Expired"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_purge_of_versions_explains_a_file_that_was_saved_by_rename() {
+    let world = world().await;
+    let (other, file) = (world.again("other").await, path("/ada/docs/a"));
+    other.rename(&path("/ada/docs/b"), &file).await.unwrap();
+    let versions = PurgeParts::selected(false, true);
+    other.request_purge(&world.user.unlock(), &file, versions).await.unwrap();
+    world.cluster.pass(HOLD_MS);
+    world.cluster.remove_history();
+    let session = world.again("state").await;
+    assert_eq!(changes(&session, "/ada").await, ["/ada/docs/a Purged", "/ada/docs/b Moved"]);
+}
+
 /// Proves S78 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
 async fn what_all_members_remove_from_their_tables_is_missing() {

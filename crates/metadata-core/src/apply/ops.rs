@@ -3,6 +3,7 @@
 
 mod account;
 mod content;
+mod continuity;
 mod downloads;
 mod groups;
 pub(crate) mod kept;

@@ -4,7 +4,9 @@ use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
 use coffer_model::time::LogTime;
 
-use crate::state::{PendingPurge, load, meta};
+use crate::retention::predecessors::predecessor;
+use crate::retention::rules::{has_rules, overdue_key};
+use crate::state::{InodeState, PendingPurge, load, meta};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
 /// What is known of an inode that waits for its purge.
@@ -40,11 +42,12 @@ pub(crate) fn take<T: Tables>(
     let Some(former) = find(tables, inode)? else { return Ok(false) };
     tables.delete(Table::PendingPurge, inode.as_bytes());
     tables.delete(Table::Deleted, &former.deleted_key(inode));
+    tables.delete(Table::Rules, &overdue_key(inode));
     Ok(true)
 }
 
-/// Takes an inode that a retention rule keeps out of the queue, which it would block. The leader finds it again when it
-/// scans the home. Says whether it was queued.
+/// Takes an inode that is kept beyond the retention period out of the queue, which it would block. The leader finds it again
+/// when it scans the homes with rules and the overdue predecessors. Says whether it was queued.
 pub(crate) fn dequeue<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -54,6 +57,13 @@ pub(crate) fn dequeue<T: Tables>(
     let is_queued = tables.get(Table::Deleted, &key)?.is_some();
     if is_queued {
         tables.delete(Table::Deleted, &key);
+        let state: Option<InodeState> = load(tables, Table::Inodes, inode.as_bytes())?;
+        if let Some(state) = state
+            && !has_rules(tables, &state.home)?
+            && predecessor(tables, inode)?.is_some()
+        {
+            tables.put(Table::Rules, &overdue_key(inode), Vec::new());
+        }
     }
     Ok(is_queued)
 }

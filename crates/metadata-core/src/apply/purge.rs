@@ -21,8 +21,8 @@ use crate::retention::rules::{gap_key, note_gap, rule_key};
 use crate::retention::scope::{may_purge, requested_period};
 use crate::state::{
     ATTRS_TAG, CORE_VERSION_RETENTION, InodeState, OpRef, PendingPurge, Row, Usage, access_key,
-    after_prefix, entry_key, former_key, left_name, load, meta, parse, trash_by_home_key,
-    trash_key,
+    after_prefix, continuity_key, entry_key, former_key, left_name, load, meta, parse,
+    trash_by_home_key, trash_key,
 };
 use crate::tables::{Overlay, Rows, Table, TableError, Tables};
 
@@ -146,6 +146,7 @@ impl<T: Tables> Purge<'_, T> {
     fn end_sharing(&mut self) -> Result<(), TableError> {
         self.tables.delete(Table::Restricted, self.inode.as_bytes());
         self.tables.delete(Table::Adopted, self.inode.as_bytes());
+        self.tables.delete(Table::Adopted, &continuity_key(&self.inode));
         let Some(state) = shared_vault(self.tables, &self.inode)? else { return Ok(()) };
         let members = record(self.tables, &state)?.row.payload;
         let members: Vec<Member> = parse(Table::AccessRecords, &members)?;

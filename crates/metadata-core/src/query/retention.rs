@@ -12,6 +12,7 @@ use crate::apply::ops::ENTRY_BYTES;
 use crate::apply::pages::stored_page;
 use crate::apply::tree::any_place;
 use crate::retention::children::children;
+use crate::retention::predecessors::is_version;
 use crate::retention::records::attrs_prefix;
 use crate::retention::rules::{DirectoryRule, home_key, requests_of, rule_key};
 use crate::state::{Event, Row, Usage, after_prefix, inode_usage_key, load, page_key, parse};
@@ -55,7 +56,7 @@ pub fn retention_ops(
 /// What the history of one page of a directory's items is charged.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistorySize {
-    /// Previous versions and attributes of existing items.
+    /// Previous versions, predecessors and previous attributes of existing items.
     pub version_bytes: u64,
     /// Deleted items.
     pub trash_bytes: u64,
@@ -87,6 +88,10 @@ pub fn history_size(
             load(tables, Table::InodeUsage, &inode_usage_key(&inode, &place.home))?;
         let (charged, directory) =
             (usage.unwrap_or_default().bytes, (state.kind == Kind::Directory).then_some(inode));
+        if is_live && !state.linked && is_version(tables, &inode)? {
+            size.version_bytes += charged;
+            continue;
+        }
         if !(is_live && state.linked) {
             size.trash_bytes += charged;
             size.deleted_directories.extend(directory);

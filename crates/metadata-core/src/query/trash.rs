@@ -6,10 +6,12 @@ use coffer_model::object::{EntryKey, EntryLeaf};
 use coffer_model::time::LogTime;
 
 use super::past::{Holding, kept_state};
-use super::{FoundEntry, FoundLeaf, LISTED_ROWS_MAX, QueryError, Want, readable};
+use super::{FoundEntry, FoundLeaf, LISTED_ROWS_MAX, QueryError, Want, core_version, readable};
 use crate::apply::pending_purge;
+use crate::retention::predecessors::is_version;
 use crate::state::{
-    InodeState, OpRef, Row, after_prefix, entry_key, former_key, load, trash_by_home_key,
+    CORE_VERSION_CONTINUITY, InodeState, OpRef, Row, after_prefix, entry_key, former_key, load,
+    trash_by_home_key,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -38,8 +40,8 @@ pub struct TrashPlace {
     pub inode: InodeId,
 }
 
-/// What lies in the trash below a directory, the last removed first. Without `replaced`, what gave its name to something
-/// else is left out. A page may have fewer than `limit`, and still not be the last.
+/// The items that a purge of the trash below a directory would remove, most recent first. `replaced` adds the predecessors
+/// of existing files. A page may have fewer than `limit`, and still not be the last.
 pub fn trash(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -58,6 +60,12 @@ pub fn trash(
     };
     // A group's administrators see that a restricted folder was removed, but nothing inside it.
     let owns = crate::access::owns(tables, principal, &home)?;
+    // Earlier core versions omit every item whose name was reused, and their members must give the same answer.
+    let has_predecessors = core_version(tables)? >= CORE_VERSION_CONTINUITY;
+    let is_trash = |item: &Trashed, inode: &InodeId| match has_predecessors {
+        true => is_version(tables, inode).map(|is_version| !is_version),
+        false => Ok(!item.replaced),
+    };
     let (mut items, mut rows_read) = (Vec::new(), 0);
     loop {
         let rows = tables.scan(Table::TrashByHome, &from, &end, STEP)?;
@@ -65,7 +73,7 @@ pub fn trash(
         for (key, _) in rows {
             let place = place(&key)?;
             if let Some(item) = trashed(tables, directory, place, want, &mut rows_read)?
-                && (replaced || !item.replaced)
+                && (replaced || is_trash(&item, &place.inode)?)
                 && item.ended.at.sequence >= since
                 && let Some(last) = item.steps.last()
                 && readable(

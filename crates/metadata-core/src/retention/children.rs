@@ -1,9 +1,10 @@
 //! The items in a directory, including those that were deleted from it.
 
 use coffer_model::id::{InodeId, NameTag};
-use coffer_model::object::{EntryKey, EntryLeaf};
+use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
 use coffer_model::retention::PurgeTarget;
 
+use super::predecessors::predecessor;
 use crate::query::last_name;
 use crate::state::{ATTRS_TAG, InodeState, Row, after_prefix, entry_key, load, parse};
 use crate::tables::{Table, TableError, Tables};
@@ -20,7 +21,8 @@ pub(crate) struct Children {
     pub(crate) next: Vec<u8>,
 }
 
-/// The items whose current or last name is in the target, from a cursor on. An empty cursor is the first.
+/// The items whose current or last name is in the target, from a cursor on. An empty cursor is the first. A target that is
+/// one name includes its predecessors that were deleted as backups.
 pub(crate) fn children(
     tables: &impl Tables,
     target: &PurgeTarget,
@@ -49,7 +51,10 @@ pub(crate) fn children(
                 && (state.linked
                     || last_name(tables, &inode, &state)?
                         .is_none_or(|(_, last)| last.at == row.at));
-            if is_last_name {
+            let is_backup = target.tag.is_some()
+                && matches!(row.leaf.state, EntryState::Moved { .. })
+                && predecessor(tables, &inode)?.map(|it| it.began) == Some(row.began()?);
+            if is_last_name || is_backup {
                 items.push((inode, state));
             }
         }

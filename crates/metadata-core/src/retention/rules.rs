@@ -6,6 +6,7 @@
 //! | 1 ‖ home | nothing: the home has or had a rule, so the leader scans it |
 //! | 1 ‖ home ‖ directory | [`DirectoryRule`] |
 //! | 2 ‖ directory | the first and last log sequence in which it held an item that was purged on request |
+//! | 3 ‖ inode | nothing: a predecessor in a home without rules that has outlasted the retention period |
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::encode;
@@ -20,6 +21,7 @@ use crate::tables::{Overlay, Table, TableError, Tables};
 const REQUESTS: [u8; 1] = [0];
 const RULES: [u8; 1] = [1];
 const GAPS: [u8; 1] = [2];
+const OVERDUE: [u8; 1] = [3];
 /// The longest pause after a jump of the clock.
 const PAUSE_MS_MAX: u64 = 30 * DAY_MS;
 
@@ -67,6 +69,20 @@ pub(crate) fn rule_key(home: &InodeId, directory: &InodeId) -> Vec<u8> {
 
 pub(crate) fn gap_key(directory: &InodeId) -> Vec<u8> {
     [&GAPS[..], directory.as_bytes()].concat()
+}
+
+pub(crate) fn overdue_key(inode: &InodeId) -> Vec<u8> {
+    [&OVERDUE[..], inode.as_bytes()].concat()
+}
+
+/// The first overdue predecessor after `after`.
+pub(crate) fn next_overdue(
+    tables: &impl Tables,
+    after: Option<&InodeId>,
+) -> Result<Option<InodeId>, TableError> {
+    let from = after.map_or(OVERDUE.to_vec(), |inode| after_prefix(&overdue_key(inode)));
+    let first = tables.scan(Table::Rules, &from, &after_prefix(&OVERDUE), 1)?.pop();
+    first.map(|(key, _)| parse(Table::Rules, &key[OVERDUE.len()..])).transpose()
 }
 
 /// Notes that a directory's listings lack an item between two ops.

@@ -7,8 +7,8 @@ use coffer_model::retention::PurgeTarget;
 
 use super::children::children;
 use super::records::{attrs_prefix, noted_end, version_end};
-use super::rules::{PurgeRequest, next_home_with_rules};
-use super::scope::{Scope, is_purged_upload};
+use super::rules::{PurgeRequest, has_any_rule, next_home_with_rules, next_overdue};
+use super::scope::{Scope, is_purged_upload, may_purge};
 use crate::apply::pages::STEP_ROWS_MAX;
 use crate::query::purgeable;
 use crate::state::{Event, InodeState, Row, after_prefix, load, parse};
@@ -25,6 +25,7 @@ pub struct Scan {
 #[derive(Debug)]
 enum Task {
     Homes { after: Option<InodeId> },
+    Overdue { after: Option<InodeId> },
     Children { target: PurgeTarget, cursor: Vec<u8> },
     Inode(InodeId),
     Records { inode: InodeId, table: Table, from: Vec<u8>, newer: Option<Event> },
@@ -33,9 +34,9 @@ enum Task {
 }
 
 impl Scan {
-    /// Applies the retention rules of all homes.
+    /// Applies the retention rules of all homes, and finds the predecessors of files that have expired.
     pub fn of_rules() -> Self {
-        Self { stack: vec![Task::Homes { after: None }] }
+        Self { stack: vec![Task::Overdue { after: None }, Task::Homes { after: None }] }
     }
 
     /// Carries out a purge request, and then removes it.
@@ -69,6 +70,12 @@ impl Scan {
                 Some(Task::Homes { after }) => {
                     if let Some(home) = next_home_with_rules(tables, after.as_ref())? {
                         self.stack.extend([Task::Homes { after: Some(home) }, Task::Inode(home)]);
+                    }
+                }
+                Some(Task::Overdue { after }) => {
+                    if let Some(inode) = next_overdue(tables, after.as_ref())? {
+                        self.stack.push(Task::Overdue { after: Some(inode) });
+                        ops.extend(may_purge(tables, &inode)?.then_some(SystemOp::Purge { inode }));
                     }
                 }
                 Some(Task::Children { target, cursor }) => {
@@ -173,6 +180,11 @@ impl Scan {
         }
         Ok(())
     }
+}
+
+/// Whether [`Scan::of_rules`] has anything to examine.
+pub fn needs_scan(tables: &impl Tables) -> Result<bool, TableError> {
+    Ok(has_any_rule(tables)? || next_overdue(tables, None)?.is_some())
 }
 
 /// The next steps of up to `limit` purges that are due or in progress, and of as many collections.

@@ -2,11 +2,12 @@
 
 use coffer_model::id::InodeId;
 use coffer_model::log::LogEntry;
-use coffer_model::object::{Kind, StagedLeaf};
+use coffer_model::object::{EntryKey, Kind, StagedLeaf};
 use coffer_model::retention::{PurgeTarget, RetentionRule};
 use coffer_model::time::LogTime;
 
 use super::children::children;
+use super::predecessors::{Predecessor, predecessor};
 use super::rules::{self, DirectoryRule};
 use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::pending_purge::{self, due};
@@ -28,8 +29,10 @@ pub(crate) struct Scope {
     is_paused: bool,
     /// When the inode or a directory above it last got its name.
     moved: LogTime,
-    /// When the inode or the nearest deleted directory above it was deleted.
+    /// When the inode, its last successor or the nearest deleted directory above it was deleted.
     deleted: Option<Event>,
+    /// Set if the inode as a whole is a previous version.
+    predecessor: Option<Predecessor>,
     /// The latest purge requests in effect that cover the inode's deletion, and its versions.
     purges_trash: Option<OpRef>,
     purges_versions: Option<OpRef>,
@@ -49,6 +52,7 @@ impl Scope {
             is_paused: now < rules::paused_until(tables)?,
             moved: LogTime::ZERO,
             deleted: None,
+            predecessor: predecessor(tables, inode)?,
             purges_trash: None,
             purges_versions: None,
         };
@@ -71,12 +75,15 @@ impl Scope {
             let Some(held) = holding(tables, &level.inode)? else { return Ok(None) };
             let began = held.first.as_ref().unwrap_or(&held.began);
             scope.moved = scope.moved.max(began.time);
-            scope.deleted = scope
-                .deleted
-                .or(held.ended.as_ref().map(|end| Event { at: end.at, time: end.time }));
+            let ended = held.ended.as_ref().map(|end| Event { at: end.at, time: end.time });
+            let own = scope.predecessor.as_ref().filter(|_| level.inode == *inode);
+            let (saved_as, deleted) = own.map_or((name, ended), |own| (own.name, own.deleted));
+            scope.deleted = scope.deleted.or(deleted);
             // What came here after a request is not part of it.
             requests.retain(|request| began.at < request.made.at);
-            scope.cover(&requests, PurgeTarget { directory: name.directory, tag: Some(name.tag) });
+            for EntryKey { directory, tag } in [name, saved_as] {
+                scope.cover(&requests, PurgeTarget { directory, tag: Some(tag) });
+            }
         }
         // The versions of a deleted item belong to the trash.
         if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.purges_versions) {
@@ -133,12 +140,19 @@ impl Scope {
         inode: &InodeId,
         state: &InodeState,
     ) -> Result<bool, TableError> {
+        if let Some(predecessor) = &self.predecessor
+            && self.may_prune(created(tables, inode)?, predecessor.ended)
+        {
+            return Ok(true);
+        }
         let Some(deleted) = self.deleted else { return Ok(false) };
         if self.is_purge_requested() {
             return Ok(true);
         }
         if !self.has_rules {
-            return Ok(!state.linked && is_due(tables, inode)?);
+            let waits =
+                self.predecessor.is_some() && !due(deleted.time, self.retention_ms, self.now);
+            return Ok(!state.linked && !waits && is_due(tables, inode)?);
         }
         if !self.has_expired(created(tables, inode)?, deleted.time) {
             return Ok(false);
@@ -160,13 +174,14 @@ pub(crate) fn may_purge(tables: &impl Tables, inode: &InodeId) -> Result<bool, T
         return is_due(tables, inode);
     }
     let has_rules = rules::has_rules(tables, &state.home)?;
-    if !has_rules && is_due(tables, inode)? {
+    if !has_rules && is_due(tables, inode)? && predecessor(tables, inode)?.is_none() {
         return Ok(true);
     }
     Scope::of(tables, inode)?.map_or(Ok(false), |scope| scope.may_purge(tables, inode, &state))
 }
 
-/// If a request is why an inode is purged, the ops between which it had its last name.
+/// If a request is why an inode is purged, the ops between which it had its last name. For a backup, that includes its
+/// original name.
 pub(crate) fn requested_period(
     tables: &impl Tables,
     inode: &InodeId,
@@ -175,8 +190,12 @@ pub(crate) fn requested_period(
     if state.map_or(Ok(Vec::new()), |state| rules::requests_of(tables, &state.home))?.is_empty() {
         return Ok(None);
     }
-    let deleted =
-        Scope::of(tables, inode)?.filter(Scope::is_purge_requested).and_then(|scope| scope.deleted);
+    let Some(scope) = Scope::of(tables, inode)? else { return Ok(None) };
+    if let Some(Predecessor { began, ended, .. }) = scope.predecessor {
+        let is_requested = scope.is_purge_requested() || Some(ended.at) < scope.purges_versions;
+        return Ok(is_requested.then_some((began, ended.at)));
+    }
+    let deleted = scope.deleted.filter(|_| scope.is_purge_requested());
     Ok(holding(tables, inode)?.zip(deleted).map(|(held, deleted)| (held.began_at(), deleted.at)))
 }
 

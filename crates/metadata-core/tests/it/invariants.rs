@@ -557,8 +557,13 @@ fn check_gone(tables: &MemoryTables, state: &State) {
     let deleted: BTreeSet<Vec<u8>> = raw(tables, Table::Deleted).into_keys().collect();
     // What a retention rule keeps beyond the retention period leaves the queue.
     let has_rules = coffer_metadata_core::retention::has_any_rule(tables).unwrap();
+    // So does the predecessor of a file, which is listed as overdue instead.
+    let overdue = raw(tables, Table::Rules).into_keys().filter(|key| key[0] == 3);
+    let overdue: BTreeSet<InodeId> = overdue.map(|key| key[1..].try_into().unwrap()).collect();
+    assert!(overdue.iter().all(|id| state.gone.contains_key(id)));
     let is_queued = |(id, gone): &(&InodeId, &PendingPurge)| {
-        !has_rules || gone.purge.is_some() || deleted.contains(&gone.deleted_key(id))
+        !overdue.contains(id)
+            && (!has_rules || gone.purge.is_some() || deleted.contains(&gone.deleted_key(id)))
     };
     let expected: BTreeSet<Vec<u8>> =
         state.gone.iter().filter(is_queued).map(|(id, gone)| gone.deleted_key(id)).collect();

@@ -15,6 +15,7 @@ use crate::kit::{Cluster, Draft, User, chunk, inode, key, write};
 use crate::system::check_ignored;
 
 mod random;
+mod saves;
 
 const ALL: PurgeParts = PurgeParts::selected(true, true);
 

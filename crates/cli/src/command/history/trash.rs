@@ -13,7 +13,7 @@ pub(crate) struct Trash {
     /// The remote directory to search, recursively
     #[arg(default_value = "/")]
     path: String,
-    /// Include items whose path has since been reused
+    /// Include files that were replaced by a newer one; they count as its versions
     #[arg(long)]
     replaced: bool,
 }
@@ -61,7 +61,7 @@ impl Trash {
                     ));
                 }
                 if !self.replaced {
-                    output::remark("to include items whose path was reused, run `coffer trash --replaced`");
+                    output::remark("to find a file that was overwritten, run `coffer versions PATH`");
                 }
                 if !items.is_empty() {
                     let how = "restore the latest item at a path with `coffer restore PATH`, or any listed item with \

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash, Object};
 use coffer_model::op::Op;
-use coffer_model::retention::PurgeTarget;
+use coffer_model::retention::{PurgeParts, PurgeTarget};
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
@@ -24,8 +24,16 @@ use crate::types::stat::{Gone, How};
 pub(crate) struct Endings {
     /// By the hash of the leaf that it replaced.
     pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Gone)>,
-    /// Requests to purge a trash. The caller checks that the author owns the target.
-    pub(crate) purges: Vec<(PurgeTarget, PrincipalId, LogTime)>,
+    /// The caller checks that the author owns the target.
+    pub(crate) purges: Vec<SignedPurge>,
+}
+
+/// A verified purge request.
+pub(crate) struct SignedPurge {
+    pub(crate) target: PurgeTarget,
+    pub(crate) parts: PurgeParts,
+    pub(crate) author: PrincipalId,
+    pub(crate) at: LogTime,
 }
 
 impl Metadata {
@@ -61,13 +69,10 @@ impl Metadata {
                 let leaf = op.as_ref().ok_or_else(wrong_answer)?;
                 let (proven, at) =
                     (reading.proven.op(leaf)?, reading.proven.time(leaf, *log_time_ms)?);
-                if let Op::RequestPurge { target, parts } = &proven.op {
+                if let Op::RequestPurge { target, parts } = proven.op {
                     verifier.check_author(proven)?;
-                    found.purges.extend(parts.trash.then_some((
-                        *target,
-                        proven.header.principal,
-                        at,
-                    )));
+                    let author = proven.header.principal;
+                    found.purges.push(SignedPurge { target, parts, author, at });
                     continue;
                 }
                 let mut is_related = false;

@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use coffer_model::id::{InodeId, NameTag, PrincipalId};
+use coffer_model::id::{InodeId, NameTag};
 use coffer_model::object::{Kind, LeafHash};
 use coffer_model::retention::PurgeTarget;
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
-use coffer_model::time::LogTime;
 use coffer_proto::{NAMES_PER_ENDINGS, QUERIES_PER_READ};
 use futures_util::future::try_join_all;
 
@@ -15,6 +14,7 @@ use super::{Fate, Folder, Verification};
 use crate::file::upload::blocking;
 use crate::local::inventory::Record;
 use crate::metadata::inode::join;
+use crate::metadata::verify::SignedPurge;
 use crate::types::error::ClientError;
 use crate::types::stat::{Gone, How};
 
@@ -151,12 +151,7 @@ impl Verification {
         Ok(())
     }
 
-    fn fate_of_ended(
-        &self,
-        item: &Vanished,
-        gone: Gone,
-        purges: &[(PurgeTarget, PrincipalId, LogTime)],
-    ) -> Fate {
+    fn fate_of_ended(&self, item: &Vanished, gone: Gone, purges: &[SignedPurge]) -> Fate {
         // What was moved has its history elsewhere.
         if item.is_retained || gone.how == How::Moved {
             return Fate::Ended(gone);
@@ -164,13 +159,18 @@ impl Verification {
         let connection = self.session.connection();
         let owner = item.folder.directory.vault.owner();
         let is_group = owner.is_some_and(|owner| connection.verifier.founder(owner).is_some());
-        let request = purges.iter().find(|(target, author, at)| {
-            item.is_covered_by(target) && *at >= gone.at && (is_group || Some(*author) == owner)
+        let request = purges.iter().find(|SignedPurge { target, parts, author, at }| {
+            // A replaced file is a version of its successor.
+            let is_version = gone.how == How::Replaced && item.record.kind != Kind::Directory;
+            (parts.trash || parts.versions && is_version)
+                && item.is_covered_by(target)
+                && *at >= gone.at
+                && (is_group || Some(*author) == owner)
         });
         let age_ms =
             (connection.transport.local_ms() + CLOCK_SKEW_MS_MAX).saturating_sub(gone.at.unix_ms());
         match request {
-            Some((_, author, _)) => Fate::Purged(gone, *author),
+            Some(request) => Fate::Purged(gone, request.author),
             None if age_ms >= item.record.seen.retention_ms => Fate::Expired(gone),
             None => Fate::PurgedEarly(gone),
         }

@@ -77,7 +77,11 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let is_one_vault = was_in.vault() == place.vault();
         self.check_sealed_for(new, place)?;
-        if is_one_vault && self.context.core_version >= CORE_VERSION_REVOKE {
+        if is_one_vault && self.keeps_continuity() {
+            if self.passes_adopted(was_in, place)? {
+                self.adopt(&old.inode, place)?;
+            }
+        } else if is_one_vault && self.context.core_version >= CORE_VERSION_REVOKE {
             self.inherit_adoption(&old.inode, was_in)?;
         }
         match key {
@@ -98,8 +102,7 @@ impl<T: Tables> Step<'_, '_, T> {
             }
             NewKey::Renewed(former) => {
                 if !is_one_vault {
-                    let at = encode(&self.at.sequence);
-                    self.tables.put(Table::Adopted, old.inode.as_bytes(), at);
+                    self.adopt(&old.inode, place)?;
                     self.note_left_place(was_in)?;
                 }
                 self.keep_key(&old.inode, old, new, former)
@@ -107,7 +110,8 @@ impl<T: Tables> Step<'_, '_, T> {
         }
     }
 
-    /// A file that came into a vault inside a directory keeps its earlier history hidden when it leaves that directory.
+    /// In core versions 8 to 10, a file that came into a vault inside a directory keeps its earlier history hidden when it
+    /// leaves that directory.
     fn inherit_adoption(&mut self, inode: &InodeId, was_in: &Place) -> Result<(), Stop> {
         let above =
             was_in.levels.iter().map(|level| &level.inode).take_while(|it| *it != was_in.vault());

@@ -16,6 +16,7 @@ use coffer_model::object::{
 use coffer_model::op::{Change, Rejection, Rule};
 use coffer_model::time::LogTime;
 
+use super::continuity::Audience;
 use super::{Allowance, Step, check_entry, invalid, length};
 use crate::access::{
     group, home_as_registered, is_in_force, is_stale, owner, parent_of, reader, record,
@@ -104,6 +105,16 @@ impl<T: Tables> Step<'_, '_, T> {
         self.check_fixed(new, &place, inode, &lists)?;
         self.check_people(new, &former, &lists)?;
         let visible = self.visible_history(&place, &former.members, members)?;
+        let mut preserved = None;
+        if self.keeps_continuity() && new.restricted != former.restricted {
+            let mut after = Audience::default();
+            after.add_list(self.tables, members.iter().map(|it| it.principal), &lists.groups)?;
+            if !new.restricted {
+                // Only an existing vault can lose its restriction, so it is the first of these.
+                after.add_vaults(self.tables, &place.vaults[1..])?;
+            }
+            preserved = Some(self.preserve_history(&place, &after)?);
+        }
         if let Some(entry) = entry {
             let row = self.live_row(entry)?;
             state.vault = true;
@@ -152,7 +163,7 @@ impl<T: Tables> Step<'_, '_, T> {
                 self.tables.put(Table::Access, &key, encode(&row));
             }
         }
-        Ok(())
+        preserved.map_or(Ok(()), |usage| self.charge(&place.home, inode, usage))
     }
 
     /// A new parent vault needs to hide no history: moves are in [`Table::Adopted`], and each list knows when a member joined.

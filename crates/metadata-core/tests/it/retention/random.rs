@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use coffer_metadata_core::query::Want;
-use coffer_metadata_core::state::{InodeState, load};
+use coffer_metadata_core::state::{CORE_VERSION_MAX, InodeState, load};
 use coffer_model::hash::Hash;
 use coffer_model::id::NameTag;
 use coffer_model::object::{EntryState, LeafHash};
@@ -132,8 +132,9 @@ impl World {
 fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
     let mut pruned = 0;
     for seed in 0..SEEDS {
+        let version = if seed % 4 < 2 { 9 } else { CORE_VERSION_MAX };
         let (mut world, mut random) =
-            (World::of_version(9), Random(Hash::of("test", &seed.to_le_bytes())));
+            (World::of_version(version), Random(Hash::of("test", &seed.to_le_bytes())));
         world.cluster.give(Decision::Retention { ms: RETENTION });
         world.cluster.give(Decision::PurgeHold { ms: 700 });
         world.set_rule(world.home, RULE);

@@ -1,4 +1,5 @@
-//! Key rotation on demand, and the history that stays visible when lists change. Each test compares core versions 7 and 8.
+//! Key rotation on demand, and the history that stays visible when lists change or items move. Most tests compare core
+//! versions, since members replay the log entries of earlier ones.
 
 use super::*;
 
@@ -62,7 +63,7 @@ fn a_new_vault_in_between_hides_no_history() {
 
 #[test]
 fn history_from_another_share_or_a_restricted_period_stays_hidden() {
-    for version in [7, 8] {
+    for version in [7, 8, 11] {
         let (mut world, folder, file) = history(version);
         let private = world.make(world.home(), "private", Kind::File);
         world.set_list(private, &[CAROL], false);
@@ -93,7 +94,7 @@ fn an_expiry_of_zero_removes_the_access_row_of_a_home() {
 #[test]
 fn leaving_a_directory_that_was_moved_in_reveals_no_history() {
     // Version 7 reveals it, and must keep doing so: members replay its log entries.
-    for (version, expected) in [(7, 2), (8, 1)] {
+    for (version, expected) in [(7, 2), (8, 1), (11, 1)] {
         let (mut world, folder, _) = history(version);
         let private = world.make(world.home(), "private", Kind::Directory);
         let letter = world.make(private, "letter", Kind::File);
@@ -113,5 +114,96 @@ fn a_user_whose_entry_has_expired_joins_the_list_again() {
         world.submit(ALICE, &draft, &[file]).unwrap();
         world.set_list(file, &[BOB], true);
         assert_eq!(world.visible_versions(BOB, file), expected);
+    }
+}
+
+/// Proves S61 of docs/semantics.md.
+#[test]
+fn a_move_between_shares_keeps_the_history_of_those_who_keep_access() {
+    for (version, expected) in [(10, [1, 1, 1]), (11, [2, 1, 1])] {
+        let (mut world, folder, file) = history(version);
+        let other = world.make(world.home(), "other", Kind::Directory);
+        world.set_list(other, &[BOB, CAROL], true);
+        world.relocate(ALICE, file, other);
+        // Bob does not depend on the previous list, and Dave's access through it was interrupted.
+        world.set_list(folder, &[DAVE], false);
+        world.set_list(other, &[BOB, CAROL, DAVE], true);
+        assert_eq!([BOB, CAROL, DAVE].map(|it| world.visible_versions(it, file)), expected);
+    }
+}
+
+#[test]
+fn an_interruption_ends_the_preserved_history() {
+    let interruptions: [fn(&mut World, InodeId, InodeId); 2] = [
+        |world, other, _| {
+            world.set_list(other, &[], false);
+            world.set_list(other, &[BOB], false);
+        },
+        |world, other, file| {
+            world.relocate(ALICE, file, world.home());
+            world.relocate(ALICE, file, other);
+        },
+    ];
+    for interrupt in interruptions {
+        let (mut world, _, file) = history(11);
+        let other = world.make(world.home(), "other", Kind::Directory);
+        world.set_list(other, &[BOB], false);
+        world.relocate(ALICE, file, other);
+        assert_eq!(world.visible_versions(BOB, file), 2);
+        interrupt(&mut world, other, file);
+        assert_eq!(world.visible_versions(BOB, file), 1);
+    }
+}
+
+/// Bob has seen `older` for longer than the share that it moves into, and `file` is in that share.
+#[test]
+fn entering_and_leaving_a_directory_that_was_moved_in_changes_no_history() {
+    let mut world = World::of_version(11);
+    let first = world.make(world.home(), "first", Kind::Directory);
+    let older = world.make(first, "older", Kind::Directory);
+    world.set_list(first, &[BOB], false);
+    let second = world.make(world.home(), "second", Kind::Directory);
+    let [file, inner] = [second, older].map(|it| world.make(it, "file", Kind::File));
+    for _ in 0..2 {
+        [file, inner].into_iter().for_each(|it| world.write_as(ALICE, it));
+        world.set_list(second, &[BOB, CAROL], false);
+    }
+    let visible = |world: &World| {
+        [(BOB, file), (BOB, inner), (CAROL, file), (CAROL, inner)]
+            .map(|(who, it)| world.visible_versions(who, it))
+    };
+    for (item, into) in [(older, second), (file, older), (inner, second), (inner, older)] {
+        world.relocate(ALICE, item, into);
+        assert_eq!(visible(&world), [2, 3, 2, 1]);
+    }
+}
+
+#[test]
+fn lifting_a_restriction_keeps_the_history_of_those_who_were_on_its_list() {
+    for (version, expected) in [(10, [1, 1]), (11, [3, 1])] {
+        let (mut world, folder, file) = history(version);
+        world.set_list(folder, &[BOB, CAROL], false);
+        world.set_list(file, &[BOB], true);
+        world.write_as(ALICE, file);
+        world.set_list(file, &[], false);
+        assert_eq!([BOB, CAROL].map(|it| world.visible_versions(it, file)), expected);
+    }
+}
+
+/// Proves S61 of docs/semantics.md.
+#[test]
+fn members_of_a_group_keep_the_history_of_what_moves_into_their_restricted_folder() {
+    for (version, expected) in [(10, [1, 1]), (11, [3, 2])] {
+        let mut world = World::of_version(version);
+        let plans = world.make(world.team.2, "plans", Kind::Directory);
+        let file = world.make(plans, "file", Kind::File);
+        for _ in 0..2 {
+            world.write_as(ALICE, file);
+            world.set_team(&[(BOB, false)]);
+        }
+        let hr = world.make(world.team.2, "hr", Kind::Directory);
+        world.set_group_list(ALICE, hr, &[(ALICE, Role::Admin), (BOB, Role::Reader)], true);
+        world.relocate(ALICE, plans, hr);
+        assert_eq!([ALICE, BOB].map(|it| world.visible_versions(it, file)), expected);
     }
 }

@@ -1,0 +1,130 @@
+//! Keeps the history visible to users whose access is not interrupted, from core version 11.
+//!
+//! An item's history is hidden from users who gain access when it is moved, or when its restriction is lifted. Before such a
+//! change, [`Continuity`] records how far back each user who keeps access could see.
+
+use std::collections::BTreeSet;
+
+use coffer_model::encoding::encode;
+use coffer_model::id::{InodeId, PrincipalId};
+
+use super::{Step, length};
+use crate::access::{members_of, owner, reader, shared_vault};
+use crate::apply::Stop;
+use crate::apply::tree::{Place, any_place};
+use crate::state::{CORE_VERSION_CONTINUITY, Continuity, ListedGroup, Usage, continuity_key, load};
+use crate::tables::{Table, TableError, Tables};
+
+/// Users whose history one change preserves: a full group. The others are treated as new.
+const READERS_MAX: usize = 1024;
+/// List entries that are read for each side of a change.
+const ENTRIES_MAX: usize = 8192;
+
+/// The principals on some access lists, and the members of the groups among them.
+#[derive(Default)]
+pub(super) struct Audience {
+    principals: BTreeSet<PrincipalId>,
+    entries_read: usize,
+}
+
+impl Audience {
+    /// Adds one list.
+    pub(super) fn add_list(
+        &mut self,
+        tables: &impl Tables,
+        listed: impl IntoIterator<Item = PrincipalId>,
+        groups: &[ListedGroup],
+    ) -> Result<(), TableError> {
+        self.add(listed);
+        for group in groups {
+            if self.entries_read < ENTRIES_MAX
+                && let Some(home) = shared_vault(tables, &group.home)?
+            {
+                self.add(members_of(tables, &home)?.iter().map(|member| member.principal));
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the lists of nested vaults, nearest first, up to a restricted one.
+    pub(super) fn add_vaults(
+        &mut self,
+        tables: &impl Tables,
+        vaults: &[InodeId],
+    ) -> Result<(), TableError> {
+        for vault in vaults {
+            let state = shared_vault(tables, vault)?.filter(|_| self.entries_read < ENTRIES_MAX);
+            let Some(state) = state else { break };
+            let members = members_of(tables, &state)?;
+            self.add_list(tables, members.iter().map(|member| member.principal), &state.groups)?;
+            if state.restricted {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, principals: impl IntoIterator<Item = PrincipalId>) {
+        for principal in principals {
+            self.principals.insert(principal);
+            self.entries_read += 1;
+        }
+    }
+}
+
+impl<T: Tables> Step<'_, '_, T> {
+    pub(super) fn keeps_continuity(&self) -> bool {
+        self.context.core_version >= CORE_VERSION_CONTINUITY
+    }
+
+    /// Records the arrival of an inode in the directory at `into`, before its name changes.
+    pub(super) fn adopt(&mut self, inode: &InodeId, into: &Place) -> Result<(), Stop> {
+        if self.keeps_continuity() {
+            let mut after = Audience::default();
+            after.add_vaults(self.tables, &into.vaults)?;
+            let usage = self.preserve_history(&any_place(self.tables, inode)?, &after)?;
+            self.charge(&into.home, inode, usage)?;
+        }
+        self.tables.put(Table::Adopted, inode.as_bytes(), encode(&self.at.sequence));
+        Ok(())
+    }
+
+    /// Whether a move within a vault leaves or enters a directory whose visible history differs from the vault's.
+    pub(super) fn passes_adopted(&self, from: &Place, into: &Place) -> Result<bool, Stop> {
+        let above = |place: &Place| BTreeSet::from_iter(place.levels.iter().map(|it| it.inode));
+        for directory in above(from).symmetric_difference(&above(into)) {
+            if load::<u64>(self.tables, Table::Adopted, directory.as_bytes())?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Records what those of `after` who can read at `item` see of its history, before that changes. Returns what the
+    /// record costs.
+    pub(super) fn preserve_history(
+        &mut self,
+        item: &Place,
+        after: &Audience,
+    ) -> Result<Usage, Stop> {
+        let mut before = Audience::default();
+        before.add_vaults(self.tables, &item.vaults)?;
+        // A user sees all of their own home. A group as the owner would pass that on to its members.
+        let (owner, at) = (owner(self.tables, &item.home)?, self.at.sequence);
+        let staying = before.principals.intersection(&after.principals);
+        let mut readers = Vec::new();
+        for who in staying.filter(|who| Some(**who) != owner).take(READERS_MAX) {
+            let since = reader(self.tables, *who, item, self.context.time)?.map(|it| it.since);
+            readers.extend(since.filter(|since| *since < at).map(|since| (*who, since)));
+        }
+        let inode = item.levels[0].inode;
+        if readers.is_empty() {
+            self.tables.delete(Table::Adopted, &continuity_key(&inode));
+            return Ok(Usage::default());
+        }
+        let row = encode(&Continuity { at, readers });
+        let bytes = length(&row);
+        self.tables.put(Table::Adopted, &continuity_key(&inode), row);
+        Ok(Usage { bytes, inodes: 0, rows: 0 })
+    }
+}

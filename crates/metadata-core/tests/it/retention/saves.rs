@@ -1,0 +1,208 @@
+//! A document's history does not depend on how it is saved. Core version 10 treats earlier files at its name as trash.
+
+use coffer_metadata_core::query::Want;
+use coffer_metadata_core::retention::{has_gap, needs_scan};
+
+use super::*;
+
+const TRASH: PurgeParts = PurgeParts::selected(true, false);
+const VERSIONS: PurgeParts = PurgeParts::selected(false, true);
+const HOUR_MS: u64 = 60 * 60 * 1000;
+
+#[derive(Clone, Copy, Debug)]
+enum Editor {
+    /// Renames a new file over the old one, as `sed -i` does.
+    Renames,
+    /// Renames the old file to a backup name and deletes it after saving, as vim does.
+    DeletesBackup,
+    /// The same, but the backup stays until the next save renames the file over it, as Emacs does.
+    KeepsBackup,
+}
+
+/// Those whose earlier files are versions of the file itself, not of its backup.
+const EDITORS: [Editor; 2] = [Editor::Renames, Editor::DeletesBackup];
+
+impl World {
+    /// `/docs/f` was saved three times, an hour apart. Its files are `f0` to `f3`.
+    fn with_saves(version: u32, editor: Editor) -> Self {
+        let mut world = Self::of_version(version);
+        let home = world.home;
+        world.act(|draft, it| draft.create_directory(it, key(home, "docs"), inode("docs")));
+        world.create("f", 0);
+        for number in 1..=3 {
+            world.pass(HOUR_MS);
+            match editor {
+                Editor::Renames => {
+                    world.create("new", number);
+                    world.rename("new", "f");
+                }
+                Editor::DeletesBackup => {
+                    world.rename("f", "f~");
+                    world.create("f", number);
+                    world.remove("f~");
+                }
+                Editor::KeepsBackup => {
+                    world.rename("f", "f~");
+                    world.create("f", number);
+                }
+            }
+        }
+        world
+    }
+
+    fn create(&mut self, name: &str, number: u64) {
+        let file = inode(&format!("f{number}"));
+        self.act(|draft, it| draft.create_file(it, key(inode("docs"), name), file, &[number + 1]));
+    }
+
+    fn rename(&mut self, from: &str, to: &str) {
+        self.act(|draft, it| draft.rename(it, key(inode("docs"), from), key(inode("docs"), to)));
+    }
+
+    fn remove(&mut self, name: &str) {
+        self.act(|draft, it| draft.remove(it, key(inode("docs"), name), false));
+    }
+
+    /// How many of the two oldest files are left.
+    fn saves(&self) -> usize {
+        self.versions("f0") + self.versions("f1")
+    }
+
+    fn trash_rows(&self, replaced: bool) -> usize {
+        let (tables, who) = (&self.cluster.tables, self.alice.principal);
+        query::trash(tables, who, &self.home, None, 99, &Want::default(), replaced).unwrap().0.len()
+    }
+
+    /// The bytes of versions and of trash.
+    fn measure(&self, target: &PurgeTarget) -> (u64, u64) {
+        let size = query::history_size(&self.cluster.tables, self.alice.principal, target, &[]);
+        size.map(|size| (size.version_bytes, size.trash_bytes)).unwrap()
+    }
+}
+
+/// Proves S16, S28 of docs/semantics.md.
+#[test]
+fn saved_versions_outlast_the_retention_period_and_a_purge_of_the_trash() {
+    for editor in EDITORS.into_iter().chain([Editor::KeepsBackup]) {
+        for (version, kept) in [(10, 0), (11, 2)] {
+            let mut expiring = World::with_saves(version, editor);
+            expiring.pass(2 * RETENTION_MS);
+            let mut purged = World::with_saves(version, editor);
+            purged.request(whole(purged.home), TRASH);
+            purged.pass(HOLD_MS);
+            assert_eq!([expiring.saves(), purged.saves()], [kept; 2], "{editor:?} {version}");
+            assert_eq!(query::next_purge(&expiring.cluster.tables).unwrap(), None);
+        }
+    }
+}
+
+#[test]
+fn a_leader_cannot_purge_a_version_that_was_saved_before_the_upgrade() {
+    let mut world = World::with_saves(10, Editor::Renames);
+    world.cluster.system(SystemOp::CoreVersion { version: 11 });
+    world.pass(2 * RETENTION_MS);
+    check_ignored("it is a version", &mut world.cluster, SystemOp::Purge { inode: inode("f0") });
+    assert_eq!(world.saves(), 2);
+}
+
+#[test]
+fn a_purge_of_a_files_versions_frees_what_was_announced() {
+    for editor in EDITORS {
+        let mut world = World::with_saves(11, editor);
+        let (docs, before) = (inode("docs"), world.cluster.revision());
+        let target = PurgeTarget { directory: docs, tag: Some(key(docs, "f").tag) };
+        assert_eq!((world.trash_rows(false), world.trash_rows(true) >= 2), (0, true));
+        let (versions, trash) = world.measure(&target);
+        assert_eq!((world.measure(&whole(docs)), trash), ((versions, 0), 0), "{editor:?}");
+        let used = |world: &World| query::usage(&world.cluster.tables, &world.home).unwrap().bytes;
+        let expected = used(&world) - versions;
+        world.request(target, VERSIONS);
+        world.pass(HOLD_MS);
+        assert_eq!((world.saves(), world.versions("f3"), used(&world)), (0, 1, expected));
+        assert!(has_gap(&world.cluster.tables, &docs, before - 8).unwrap(), "{editor:?}");
+    }
+}
+
+/// Proves S28 of docs/semantics.md.
+#[test]
+fn saved_versions_follow_a_rename_and_expire_with_their_file() {
+    for editor in EDITORS {
+        let mut world = World::with_saves(11, editor);
+        world.rename("f", "g");
+        world.create("new", 4);
+        world.rename("new", "g");
+        world.pass(2 * RETENTION_MS);
+        assert_eq!((world.saves(), world.trash_rows(false)), (2, 0), "{editor:?}");
+        world.remove("g");
+        assert_eq!(world.trash_rows(false), world.trash_rows(true));
+        assert_eq!(world.measure(&whole(inode("docs"))).0, 0);
+        world.pass(RETENTION_MS);
+        assert_eq!(world.saves(), 2, "{editor:?}");
+        world.pass(1);
+        assert_eq!((world.saves(), world.trash_rows(true)), (0, 0), "{editor:?}");
+        assert!(!needs_scan(&world.cluster.tables).unwrap());
+    }
+}
+
+#[test]
+fn saved_versions_are_purged_with_their_deleted_file_or_directory() {
+    for (editor, directory) in EDITORS.into_iter().flat_map(|it| [(it, false), (it, true)]) {
+        let mut world = World::with_saves(11, editor);
+        let name = if directory { key(world.home, "docs") } else { key(inode("docs"), "f") };
+        world.act(|draft, cluster| draft.remove(cluster, name, false));
+        world.request(whole(world.home), VERSIONS);
+        world.pass(HOLD_MS);
+        assert_eq!(world.saves(), 2, "{editor:?}");
+        world.request(whole(world.home), TRASH);
+        world.pass(HOLD_MS);
+        assert_eq!((world.saves(), world.trash_rows(true)), (0, 0), "{editor:?}");
+    }
+}
+
+/// Proves S74 of docs/semantics.md.
+#[test]
+fn a_rule_applies_to_saved_versions() {
+    for editor in EDITORS {
+        let mut world = World::with_saves(11, editor);
+        world.set_rule(inode("docs"), "all:90d");
+        world.pass(89 * DAY_MS);
+        assert_eq!(world.saves(), 2, "{editor:?}");
+        world.pass(2 * DAY_MS);
+        assert_eq!((world.saves(), world.versions("f3")), (0, 1), "{editor:?}");
+    }
+}
+
+/// Proves S15 of docs/semantics.md.
+#[test]
+fn what_a_user_deletes_is_trash_even_if_its_name_is_reused() {
+    let scenarios: [fn(&mut World); 3] = [
+        |world| {
+            world.remove("f");
+            world.create("f", 1);
+        },
+        // A copy that was kept for a while.
+        |world| {
+            world.rename("f", "old");
+            world.create("f", 1);
+            world.pass(HOUR_MS);
+            world.remove("old");
+        },
+        // A copy that was edited.
+        |world| {
+            world.rename("f", "old");
+            world.create("f", 1);
+            world.act(|draft, cluster| draft.commit(cluster, inode("f0"), &[9]));
+            world.remove("old");
+        },
+    ];
+    for (number, scenario) in scenarios.into_iter().enumerate() {
+        let mut world = World::of_version(11);
+        let home = world.home;
+        world.act(|draft, it| draft.create_directory(it, key(home, "docs"), inode("docs")));
+        world.create("f", 0);
+        scenario(&mut world);
+        assert_eq!(world.trash_rows(false), 1, "{number}");
+        world.pass(RETENTION_MS + 1);
+        assert_eq!((world.versions("f0"), world.versions("f1")), (0, 1), "{number}");
+    }
+}
