@@ -53,9 +53,6 @@ pub fn skip(name: &str, reason: &str) -> Result<()> {
 /// What processes say once they serve.
 const SERVES: [&str; 3] = ["the member runs", "storage node serving", "gateway serving"];
 
-/// The commit whose `coffer` is the previous one.
-pub const PREVIOUS_COMMIT: &str = include_str!("../previous").trim_ascii();
-
 /// Which `coffer` is run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
@@ -63,20 +60,29 @@ pub enum Build {
     This,
     /// The one of the commit in `tests/chaos/previous`, which `scripts/previous-build` builds.
     Previous,
+    /// The same for `tests/chaos/unsigned`, a release whose members do not sign their answers.
+    Unsigned,
 }
 
 impl Build {
+    /// The commit of an earlier release.
+    pub const fn commit(self) -> Option<&'static str> {
+        match self {
+            Self::This => None,
+            Self::Previous => Some(include_str!("../previous").trim_ascii()),
+            Self::Unsigned => Some(include_str!("../unsigned").trim_ascii()),
+        }
+    }
+
     /// The program.
     pub fn binary(self) -> Result<PathBuf> {
         let this = coffer_binary()?;
-        if self == Self::This {
-            return Ok(this);
-        }
+        let Some(commit) = self.commit() else { return Ok(this) };
         let target = this.ancestors().nth(2).context("binaries lie in target/<profile>")?;
-        let binary = target.join("previous").join(PREVIOUS_COMMIT).join("coffer");
+        let binary = target.join("previous").join(commit).join("coffer");
         ensure!(
             binary.exists(),
-            "{} is missing: run `scripts/previous-build` first",
+            "{} is missing: run `scripts/previous-build {commit}` first",
             binary.display()
         );
         ensure!(binary.canonicalize()? != this, "{} links to this build", binary.display());

@@ -196,6 +196,11 @@ fn a_store_of_core_version_9_opens() {
     check_sharing("f3401c00682e");
 }
 
+#[test]
+fn a_store_of_core_version_10_opens() {
+    check_sharing("90ba2068eba5");
+}
+
 fn check_sharing(commit: &str) {
     let store = Store::open(commit, &["alice", "bob", "carol", "dave"]);
     for (users, what, content) in [
@@ -230,6 +235,10 @@ fn check_sharing(commit: &str) {
         let output = store.coffer(user, line);
         assert!(output.contains(expected), "{user}: {line}: {output}");
     }
+    // A file that an earlier release replaced is a version of its successor.
+    store.coffer("alice", "cluster set purge-hold 0s --dir cluster");
+    store.coffer("alice", "purge --yes --trash /alice/replaced");
+    wait_for("the purge", || Ok((store.json("purge --list") == json!([])).then_some(()))).unwrap();
     check_files(&store);
 
     store.writes("carol", "/alice/project/nested/file");

@@ -5,19 +5,16 @@ use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use coffer_chaos::{Build, Cluster, PREVIOUS_COMMIT, password, skip, wait_for};
+use coffer_chaos::{Build, Cluster, password, skip, wait_for};
 use coffer_metadata_core::state::{CORE_VERSION_MAX, CORE_VERSION_SIGNED};
 use serde_json::Value;
 
 use super::stores::{Store, check_files};
 
-/// The core version of the previous build (tests/chaos/previous).
-const PREVIOUS_CORE_VERSION: u64 = 7;
-
-/// Whether the previous build exists, or `scripts/previous-build` could build it.
-fn previous_is_available() -> bool {
-    let commit = Command::new("git").args(["cat-file", "-e", PREVIOUS_COMMIT]).output();
-    Build::Previous.binary().is_ok() || commit.is_ok_and(|output| output.status.success())
+/// Whether an earlier build exists, or `scripts/previous-build` could build it.
+fn is_available(old: Build) -> bool {
+    let commit = Command::new("git").args(["cat-file", "-e", old.commit().unwrap()]).output();
+    old.binary().is_ok() || commit.is_ok_and(|output| output.status.success())
 }
 
 /// Tells clients to stop, also where the test has failed.
@@ -33,6 +30,7 @@ impl Drop for Stopping<'_> {
 /// the end. None of their calls may fail.
 fn with_clients(
     cluster: &Cluster,
+    old: Build,
     prefix: &str,
     during: impl FnOnce(&AtomicUsize),
 ) -> Vec<(String, String)> {
@@ -40,7 +38,7 @@ fn with_clients(
     let done = AtomicUsize::new(0);
     let work = cluster.work_dir().unwrap();
     thread::scope(|scope| {
-        let clients: Vec<_> = [("old", Build::Previous), ("new", Build::This)]
+        let clients: Vec<_> = [("old", old), ("new", Build::This)]
             .into_iter()
             .map(|(word, build)| {
                 let (stop, done, local) = (&stop, &done, work.join(word));
@@ -110,8 +108,8 @@ fn warns_of_unsigned_answers(cluster: &Cluster) -> bool {
 }
 
 /// Everything is there, byte for byte, for clients of both builds.
-fn check_all(cluster: &Cluster, files: &[(String, String)]) {
-    for (word, build) in [("old", Build::Previous), ("new", Build::This)] {
+fn check_all(cluster: &Cluster, old: Build, files: &[(String, String)]) {
+    for (word, build) in [("old", old), ("new", Build::This)] {
         let back = cluster.work_dir().unwrap().join(format!("back-{word}"));
         cluster
             .coffer_of(build, "alice", &["get", "-r", "/alice", back.to_str().unwrap()])
@@ -125,13 +123,11 @@ fn check_all(cluster: &Cluster, files: &[(String, String)]) {
 }
 
 /// Users registered by one build can log in and change their password with the other.
-fn check_users(cluster: &Cluster) {
+fn check_users(cluster: &Cluster, old: Build) {
     let new = cluster.work_dir().unwrap().join("new-password");
     fs::write(&new, "another long password\n").unwrap();
     let passwd = ["passwd", "--new-password-file", new.to_str().unwrap()];
-    for (user, made_by, used_by) in
-        [("bob", Build::Previous, Build::This), ("carol", Build::This, Build::Previous)]
-    {
+    for (user, made_by, used_by) in [("bob", old, Build::This), ("carol", Build::This, old)] {
         cluster.coffer_of(made_by, user, &["register", user]).unwrap();
         for build in [used_by, made_by] {
             cluster.coffer_of(build, user, &["login", user]).unwrap();
@@ -142,9 +138,9 @@ fn check_users(cluster: &Cluster) {
 }
 
 /// What dave writes over, removes and replaces with programs of the previous build.
-fn leave_history(cluster: &Cluster) {
+fn leave_history(cluster: &Cluster, old: Build) {
     let work = cluster.work_dir().unwrap();
-    let dave = |args: &[&str]| cluster.coffer_of(Build::Previous, "dave", args).unwrap();
+    let dave = |args: &[&str]| cluster.coffer_of(old, "dave", args).unwrap();
     dave(&["register", "dave"]);
     dave(&["mkdir", "/dave/directory"]);
     for name in ["written-over", "removed", "replaced", "directory/file"] {
@@ -188,24 +184,27 @@ fn check_history(cluster: &Cluster) {
     assert_eq!(dave(&["cat", "/dave/replaced"]), "first replaced");
 }
 
-/// Takes every process from the previous build to this one, in this order, under load.
-fn roll(order: &[&str]) {
-    if !previous_is_available() {
-        check_files(&Store::open(&PREVIOUS_COMMIT[..12], &["alice"]));
+/// Upgrades every process from a build of the given core version to this one, in this order, under load.
+fn roll((old, old_version): (Build, u64), order: &[&str]) {
+    if !is_available(old) {
+        check_files(&Store::open(&old.commit().unwrap()[..12], &["alice"]));
         let reason = "the previous release is not in this clone's history; upgraded its stored fixture instead";
         return skip("rolling-upgrade", reason).unwrap();
     }
-    let mut cluster = Cluster::start_of(Build::Previous).unwrap();
+    let mut cluster = Cluster::start_of(old).unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
-    let mut files = with_clients(&cluster, "before", progress);
+    let mut files = with_clients(&cluster, old, "before", progress);
     wait_for("the state machine's version to be that of the previous build", || {
-        Ok((core_version(&cluster) == PREVIOUS_CORE_VERSION).then_some(()))
+        Ok((core_version(&cluster) == old_version).then_some(()))
     })
     .unwrap();
-    leave_history(&cluster);
-    assert!(warns_of_unsigned_answers(&cluster));
-    insists_on_signed_answers(&cluster, "laptop", &["--require-signed"]);
-    files.extend(with_clients(&cluster, "during", |done| {
+    leave_history(&cluster, old);
+    let is_unsigned = old_version < CORE_VERSION_SIGNED.into();
+    assert_eq!(warns_of_unsigned_answers(&cluster), is_unsigned);
+    if is_unsigned {
+        insists_on_signed_answers(&cluster, "laptop", &["--require-signed"]);
+    }
+    files.extend(with_clients(&cluster, old, "during", |done| {
         let mut old_members = order.iter().filter(|name| name.starts_with("metadata")).count();
         let replace = |name: &str, build| {
             cluster.stop_process(name).unwrap();
@@ -217,10 +216,10 @@ fn roll(order: &[&str]) {
             replace(name, Build::This);
             if place == 0 {
                 // Whoever does not like what he sees goes back.
-                replace(name, Build::Previous);
+                replace(name, old);
                 replace(name, Build::This);
             }
-            if order[place + 1..].contains(&"gateway") {
+            if is_unsigned && order[place + 1..].contains(&"gateway") {
                 assert!(
                     core_version(&cluster) < CORE_VERSION_SIGNED.into(),
                     "with {name} replaced"
@@ -228,7 +227,7 @@ fn roll(order: &[&str]) {
             }
             old_members -= usize::from(name.starts_with("metadata"));
             if old_members > 0 {
-                assert_eq!(core_version(&cluster), PREVIOUS_CORE_VERSION, "with {name} replaced");
+                assert_eq!(core_version(&cluster), old_version, "with {name} replaced");
             }
         }
         wait_for("the state machine's version to be that of the new build", || {
@@ -237,17 +236,19 @@ fn roll(order: &[&str]) {
         .unwrap();
         progress(done);
     }));
-    check_all(&cluster, &files);
+    check_all(&cluster, old, &files);
     assert!(!warns_of_unsigned_answers(&cluster));
-    check_users(&cluster);
+    check_users(&cluster, old);
     check_history(&cluster);
 
-    // A login marks the keyring. After that, a gateway cannot tell a new machine that the cluster does not sign.
-    assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
-    cluster.stop_process("gateway").unwrap();
-    cluster.start_process("gateway", Build::Previous).unwrap();
-    wait_for("the gateway", || Ok(cluster.serves("gateway").then_some(()))).unwrap();
-    insists_on_signed_answers(&cluster, "desktop", &[]);
+    if is_unsigned {
+        // A login marks the keyring. After that, a gateway cannot tell a new machine that the cluster does not sign.
+        assert!(run_on(&cluster, "alice", &["login", "alice"]).status.success());
+        cluster.stop_process("gateway").unwrap();
+        cluster.start_process("gateway", old).unwrap();
+        wait_for("the gateway", || Ok(cluster.serves("gateway").then_some(()))).unwrap();
+        insists_on_signed_answers(&cluster, "desktop", &[]);
+    }
 
     // And all of it once more, from the disks alone.
     cluster.stop().unwrap();
@@ -257,7 +258,7 @@ fn roll(order: &[&str]) {
     for word in ["old", "new"] {
         fs::remove_dir_all(work.join(format!("back-{word}"))).unwrap();
     }
-    check_all(&cluster, &files);
+    check_all(&cluster, old, &files);
 }
 
 /// Goal: a cluster goes from one build to the next without a call that fails, whatever runs where meanwhile.
@@ -266,28 +267,34 @@ fn roll(order: &[&str]) {
 /// Proves S47 of docs/semantics.md.
 #[test]
 fn a_cluster_is_upgraded_under_load_members_first() {
-    roll(&[
-        "metadata-1",
-        "metadata-2",
-        "metadata-3",
-        "storage-1",
-        "storage-2",
-        "storage-3",
-        "gateway",
-    ]);
+    roll(
+        (Build::Unsigned, 7),
+        &[
+            "metadata-1",
+            "metadata-2",
+            "metadata-3",
+            "storage-1",
+            "storage-2",
+            "storage-3",
+            "gateway",
+        ],
+    );
 }
 
-/// Goal and method are those of the test before, in the other order.
+/// Goal and method are those of the test before, in the other order and from the previous release.
 /// Proves S47 of docs/semantics.md.
 #[test]
 fn a_cluster_is_upgraded_under_load_gateway_first() {
-    roll(&[
-        "gateway",
-        "storage-3",
-        "storage-2",
-        "storage-1",
-        "metadata-3",
-        "metadata-2",
-        "metadata-1",
-    ]);
+    roll(
+        (Build::Previous, 10),
+        &[
+            "gateway",
+            "storage-3",
+            "storage-2",
+            "storage-1",
+            "metadata-3",
+            "metadata-2",
+            "metadata-1",
+        ],
+    );
 }
