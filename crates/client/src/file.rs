@@ -1,6 +1,7 @@
 //! Reading and writing the content of one file.
 
 pub(crate) mod append;
+pub(crate) mod copy;
 pub(crate) mod download;
 pub(crate) mod edit;
 pub(crate) mod input;

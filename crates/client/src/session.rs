@@ -1,6 +1,7 @@
 //! A logged-in user. Each operation is a method of [`Session`] in the layer that implements it; [`shared`] holds the state
 //! that they have in common.
 
+pub(crate) mod base;
 pub(crate) mod bursts;
 pub(crate) mod listings;
 pub(crate) mod reports;
@@ -15,6 +16,7 @@ use coffer_model::name::UserName;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 
+use self::base::Base;
 use self::shared::Shared;
 use crate::local::changes::ChangeLog;
 use crate::local::state_dir::StateDir;
@@ -29,6 +31,7 @@ use crate::types::error::ClientError;
 pub struct Session {
     shared: Arc<Shared>,
     pub(crate) metadata: Metadata,
+    base: Option<Arc<Base>>,
 }
 
 impl Session {
@@ -151,13 +154,13 @@ impl Session {
     /// The same session, whose listings skip what fails verification. The caller must report [`Self::skipped`].
     #[must_use]
     pub fn tolerant(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.tolerant() }
+        Self { metadata: self.metadata.tolerant(), ..self.clone() }
     }
 
     /// The same session, whose listings fail if an item fails verification.
     #[must_use]
     pub fn strict(&self) -> Self {
-        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.strict() }
+        Self { metadata: self.metadata.strict(), ..self.clone() }
     }
 
     /// Takes the failures that a tolerant session has recorded.

@@ -38,6 +38,7 @@ mod groups;
 mod history;
 mod messages;
 mod peers;
+mod placement;
 mod publishing;
 mod questions;
 mod ransomware;

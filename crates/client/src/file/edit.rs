@@ -21,25 +21,22 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use crate::chunk::manifest::Manifest;
 use crate::file::input::Source;
 use crate::file::reader::{Content, FileReader};
-use crate::file::upload::{Seal, earliest, listed};
+use crate::file::upload::{Seal, earliest};
 use crate::history::versions::Which;
 use crate::metadata::commit::{PlannedOp, SLOT_CHANGE_BYTES};
 use crate::metadata::inode::{
     Found, Keys, Secret, attrs_and_head, open_attributes, seal_attributes, seal_version_info,
 };
-use crate::metadata::verify::{Checked, Listing, Vault};
-use crate::namespace::names::check_etag;
-use crate::namespace::resolve::{Place, all_of_a_small_file};
+use crate::metadata::verify::{Checked, Vault};
+use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
-use crate::types::options::{Guards, PutOptions, WriteOptions};
-use crate::types::progress::{Progress, Report, Silent, Tally};
+use crate::types::options::{PutOptions, WriteOptions};
+use crate::types::progress::{Report, Silent, Tally};
 
 /// Slots that are read, sealed and stored at a time.
 const SLOTS_IN_FLIGHT: usize = 64;
-/// Names asked for at a time while a tree is copied.
-const COPY_PAGE: u32 = 200;
 
 /// A change of content, in terms of what is there.
 #[derive(Clone, Copy)]
@@ -132,19 +129,6 @@ impl Session {
         self.edit(path, Edit::Write { offset, bytes }, options).await
     }
 
-    /// Copies a file or symlink, with `recursive` also a directory and all below it. What is copied is
-    /// read and sealed anew, for every file has keys of its own. Modes and times are kept. `to` is the new name
-    /// itself.
-    pub async fn copy(
-        &self,
-        from: &RemotePath,
-        to: &RemotePath,
-        recursive: bool,
-        progress: &dyn Progress,
-    ) -> Result<(), ClientError> {
-        self.copy_if(from, to, recursive, &Guards::none(), progress).await
-    }
-
     /// Writes bytes at the end of a file, wherever that is when they arrive.
     pub async fn append(
         &self,
@@ -183,77 +167,6 @@ impl Session {
             PutOptions { mode: Some(0o777), if_version: Some(0), ..PutOptions::standard() };
         let put = self.put_source(Kind::Symlink, source, path, &options, false, &Silent).await;
         put.map(|_| ())
-    }
-
-    /// As [`Self::copy`], only if both names are as they were seen.
-    pub async fn copy_if(
-        &self,
-        from: &RemotePath,
-        to: &RemotePath,
-        recursive: bool,
-        guards: &Guards,
-        progress: &dyn Progress,
-    ) -> Result<(), ClientError> {
-        // What moves meanwhile is found where it was.
-        let still = self.snapshot(from).await?;
-        let stat = still.stat(from).await?;
-        if guards.source.is_some() && guards.source != stat.etag {
-            return Err(ClientError::Conflict { what: from.to_string() });
-        }
-        let target = guards.target.clone();
-        if stat.kind != Kind::Directory {
-            return self.copy_one(&still, from, to, target, progress).await;
-        }
-        if !recursive {
-            return Err(ClientError::IsADirectory { what: from.to_string() });
-        }
-        if from.contains(to) {
-            return Err(ClientError::IntoItself { what: from.to_string() });
-        }
-        if target.is_some() {
-            let current = self.locate(to, attrs_and_head()).await?.found;
-            check_etag(target.as_deref(), current.as_ref().filter(|found| found.is_live()), to)?;
-        }
-        let (start, mut left_out) = (from, None);
-        let mut open = vec![(from.clone(), to.clone(), (stat.mode, stat.mtime_ns))];
-        while let Some((from, to, attributes)) = open.pop() {
-            self.mkdir_as(&to, true, attributes).await?;
-            let directory = match still.directory(&from).await {
-                // It is not shared with the user, who gets all the rest.
-                Err(error @ ClientError::Denied { .. }) if from != *start => {
-                    left_out.get_or_insert(error);
-                    continue;
-                }
-                directory => directory?,
-            };
-            let mut listing = Listing::of(directory, attrs_and_head(), false, COPY_PAGE);
-            while let Some(page) = listing.next_page_of_any(&still.metadata).await? {
-                for found in page {
-                    let name = found.name.clone();
-                    let join = |path: &RemotePath| {
-                        path.join(name.clone())
-                            .map_err(|why| ClientError::invalid_name(name.as_str(), why))
-                    };
-                    let (from, to) = (join(&from)?, join(&to)?);
-                    match found.kind() {
-                        Kind::Directory => {
-                            let stat = self.metadata.describe(&found)?;
-                            open.push((from, to, (stat.mode, stat.mtime_ns)));
-                        }
-                        _ => match self.copy_one(&still, &from, &to, None, progress).await {
-                            Err(error @ ClientError::Denied { .. })
-                                if found.secret.keys().is_err() =>
-                            {
-                                left_out.get_or_insert(error);
-                            }
-                            done => done?,
-                        },
-                    }
-                }
-            }
-        }
-        self.save_marks_if_due().await?;
-        left_out.map_or(Ok(()), Err)
     }
 
     /// Sets the permission bits of a file or directory.
@@ -552,57 +465,6 @@ impl Session {
         let (leaf, sealed) = seal_attributes(&cluster, inode, key, &attrs, padding);
         let attrs = Change { key: inode, expected: Some(existing.hash), leaf };
         Ok(PlannedOp::within(vault, Op::SetAttrs { attrs }, vec![sealed]))
-    }
-
-    async fn copy_one(
-        &self,
-        still: &Self,
-        from: &RemotePath,
-        to: &RemotePath,
-        if_etag: Option<String>,
-        progress: &dyn Progress,
-    ) -> Result<(), ClientError> {
-        let found = still.locate(from, all_of_a_small_file()).await?.live(from)?;
-        let stat = self.metadata.describe(&found)?;
-        let content = Content::current(self, &found, &from.to_string())?;
-        let mtime_ns = content.mtime_ns;
-        let attrs = found.attrs.as_ref().map(|attrs| {
-            open_attributes(&self.connection().cluster, found.inode(), found.secret.keys()?, attrs)
-        });
-        let options = PutOptions {
-            class: Some(content.head.class),
-            mode: Some(stat.mode),
-            xattrs: attrs.transpose()?.map(|attrs| listed(&attrs.xattrs)),
-            mtime_ns: Some(mtime_ns),
-            if_etag,
-            ..PutOptions::standard()
-        };
-        self.copy_content(&found, content, to, &options, progress).await
-    }
-
-    /// Copies one file, with other attributes than its own.
-    pub(crate) async fn copy_as(
-        &self,
-        from: &RemotePath,
-        to: &RemotePath,
-        options: &PutOptions,
-        progress: &dyn Progress,
-    ) -> Result<(), ClientError> {
-        let (found, content) = self.content(from, None).await?;
-        self.copy_content(&found, content, to, options, progress).await
-    }
-
-    pub(crate) async fn copy_content(
-        &self,
-        found: &Found,
-        content: Content,
-        to: &RemotePath,
-        options: &PutOptions,
-        progress: &dyn Progress,
-    ) -> Result<(), ClientError> {
-        let length = content.length;
-        let source = Source::remote(FileReader::new(self, content, 0, length));
-        self.put_source(found.kind(), source, to, options, false, progress).await.map(|_| ())
     }
 }
 

@@ -1,21 +1,24 @@
 //! Bringing one thing back that a path has held: an older version, what was removed, or what gave its name to something
 //! else. What stands in its place goes to the trash, in the same step.
 
+mod plan;
+
 use std::sync::Arc;
 
 use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
 use coffer_model::op::{Base, Change, HeadChange, Op};
 
-use crate::file::input::Source;
-use crate::file::reader::{Content, FileReader};
+use self::plan::{Method, Plan};
+use crate::file::reader::Content;
 use crate::history::past::{Moment, history_since};
 use crate::history::versions::{Period, Which};
 use crate::metadata::commit::PlannedOp;
-use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
+use crate::metadata::inode::{Directory, Found, attrs_and_head};
 use crate::metadata::verify::Checked;
-use crate::namespace::names::{self, check_etag, required};
-use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::effects::{AccessEffect, Effects};
+use crate::namespace::names::{self, check_etag, new_directory_attributes, required};
+use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
@@ -29,6 +32,10 @@ pub struct Restored {
     pub stat: Stat,
     /// Who lost or regained access.
     pub access: Vec<AccessEffect>,
+    /// The new items that are restricted because their originals are.
+    pub restricted: Vec<RemotePath>,
+    /// The item that was in its place and went to the trash.
+    pub removed: Vec<RemotePath>,
 }
 
 /// What is to be restored.
@@ -52,10 +59,38 @@ impl Session {
         to: &RemotePath,
         if_etag: Option<&str>,
     ) -> Result<Restored, ClientError> {
-        let item = Box::pin(self.item(path, which)).await?;
-        let access = Box::pin(self.put_back(&item, to, if_etag)).await?;
+        let item = Box::pin(self.without_base().item(path, which)).await?;
+        let plan = Box::pin(self.plan_restore(&item, path, to, if_etag)).await?;
+        let Plan { mut session, parents, wanted, method, effects } = plan;
+        for (parent, restricts) in parents {
+            let attributes = new_directory_attributes();
+            session = Box::pin(session.enter_new_directory(&parent, attributes, restricts)).await?;
+        }
+        match (method, &wanted) {
+            (Method::Copy { restricts }, Some(head)) => {
+                Box::pin(session.copy_back(&item.found, head, to, if_etag, restricts)).await?;
+            }
+            _ => Box::pin(session.put_back(&item, wanted, method, to, if_etag)).await?,
+        }
         self.save_marks_if_due().await?;
-        Ok(Restored { stat: self.stat(to).await?, access })
+        let Effects { access, restricted, removed, .. } = effects;
+        Ok(Restored { stat: session.stat(to).await?, access, restricted, removed })
+    }
+
+    /// The effects that [`Self::restore_if`] would have. Nothing is changed.
+    pub async fn preview_restore(
+        &self,
+        path: &RemotePath,
+        which: Which,
+        to: &RemotePath,
+        if_etag: Option<&str>,
+    ) -> Result<Effects, ClientError> {
+        if which == Which::Last && path == to && !self.keeps_history().await? {
+            return Ok(Effects::default());
+        }
+        let item = Box::pin(self.without_base().item(path, which)).await?;
+        let plan = Box::pin(self.plan_restore(&item, path, to, if_etag)).await?;
+        Ok(plan.effects)
     }
 
     /// Brings back what a path has held, there or under another path. What is in its place goes to the trash.
@@ -70,17 +105,18 @@ impl Session {
 
     /// Restores what was removed under a name, also from a directory that was removed or replaced since.
     pub async fn undelete(&self, path: &RemotePath) -> Result<Vec<AccessEffect>, ClientError> {
+        if !self.keeps_history().await? {
+            return names::undelete(self, path).await.map(|()| Vec::new());
+        }
+        // Not in the place of what somebody makes there meanwhile.
+        self.restore_if(path, Which::Last, path, Some("")).await.map(|restored| restored.access)
+    }
+
+    /// False for a cluster of a release without history, or one that is still upgrading from it.
+    async fn keeps_history(&self) -> Result<bool, ClientError> {
         match history_since(self).await {
-            // A cluster of a release that keeps no history, or one that is getting ready for it.
-            Ok(0) | Err(ClientError::OtherRelease) => {
-                names::undelete(self, path).await.map(|()| Vec::new())
-            }
-            // Not in the place of what somebody makes there meanwhile.
-            Ok(_) => self
-                .restore_if(path, Which::Last, path, Some(""))
-                .await
-                .map(|restored| restored.access),
-            Err(error) => Err(error),
+            Err(ClientError::OtherRelease) => Ok(false),
+            since => Ok(since? > 0),
         }
     }
 
@@ -179,20 +215,12 @@ impl Session {
     async fn put_back(
         &self,
         item: &Item,
+        wanted: Option<Checked<HeadLeaf>>,
+        method: Method,
         to: &RemotePath,
         mut if_etag: Option<&str>,
-    ) -> Result<Vec<AccessEffect>, ClientError> {
-        // A version that cannot be read fails before anything is changed.
-        let wanted = match item.version {
-            Some(version) => Some(self.version_leaf(item, version).await?),
-            None => None,
-        };
-        if let (Err(ClientError::NotFound { .. }), Some((parent, _))) =
-            (self.locate(to, nothing()).await, to.split())
-        {
-            self.mkdir(&parent, true).await?;
-        }
-        let (mut attempts, mut linked) = (self.attempts(to.to_string()), None);
+    ) -> Result<(), ClientError> {
+        let (mut attempts, mut is_linked) = (self.attempts(to.to_string()), false);
         loop {
             let located = self.locate_to_link(to, attrs_and_head()).await?;
             check_etag(if_etag, located.current(), to)?;
@@ -205,21 +233,18 @@ impl Session {
                         .as_ref()
                         .zip(found.head.as_ref())
                         .filter(|(then, now)| then.leaf.version != now.leaf.version);
-                    let Some((then, now)) = differs else { break };
+                    let Some((then, now)) = differs else { return Ok(()) };
                     match self.metadata.changes()?.apply(restoring(found, then, now)).await? {
-                        Ok(_) => break,
+                        Ok(_) => return Ok(()),
                         Err(rejection) => rejection,
                     }
                 }
                 // Another user took it away again.
-                None if linked.is_some() => break,
-                None if item.parent.is_out_of_reach() => {
-                    return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
-                }
+                None if is_linked => return Ok(()),
                 None => {
                     let source = self.metadata.current(&item.parent, &item.found).await?;
-                    if source.live_in.is_some() {
-                        return self.copy_back(item, to, if_etag).await.map(|()| Vec::new());
+                    if method != Method::Link || source.live_in.is_some() {
+                        return Err(ClientError::Conflict { what: to.to_string() });
                     }
                     names::is_within_reach(&located.parent, to)?;
                     let guards =
@@ -228,14 +253,14 @@ impl Session {
                         .link_displacing(&source, Target { path: to, located: &located }, guards)
                         .await?
                     {
-                        Ok(effects) => {
+                        Ok(()) => {
                             let version = |head: &Option<Checked<HeadLeaf>>| {
                                 head.as_ref().map(|head| head.leaf.version)
                             };
                             if wanted.is_none() || version(&wanted) == version(&source.found.head) {
-                                return Ok(effects);
+                                return Ok(());
                             }
-                            (linked, if_etag) = (Some(effects), None);
+                            (is_linked, if_etag) = (true, None);
                             continue;
                         }
                         Err(rejection) => rejection,
@@ -244,36 +269,29 @@ impl Session {
             };
             self.retry(&mut attempts, rejection, to).await?;
         }
-        Ok(linked.unwrap_or_default())
     }
 
-    /// A file that lives on elsewhere stays there; here comes a copy.
+    /// Copies one version of a file, which itself stays where it is.
     async fn copy_back(
         &self,
-        item: &Item,
+        found: &Found,
+        head: &Checked<HeadLeaf>,
         to: &RemotePath,
         if_etag: Option<&str>,
+        restricts: bool,
     ) -> Result<(), ClientError> {
-        let (found, what) = (&item.found, to.to_string());
-        if found.kind() == Kind::Directory {
-            let what = format!(
-                "{what} was moved together with its contents; copy it from its new location, or restore the \
-                 parent directory with --at"
-            );
-            return Err(ClientError::Invalid { what });
-        }
-        let number = item.version.unwrap_or_default();
-        let head = self.version_leaf(item, number).await?;
-        let content = Content::open(self, found, &head, &what)?;
-        let (length, class) = (content.length, content.head.class);
+        let content = Content::open(self, found, head, &to.to_string())?;
         let options = PutOptions {
-            class: Some(class),
+            class: Some(content.head.class),
             mtime_ns: Some(content.mtime_ns),
             if_etag: if_etag.map(str::to_owned),
             ..PutOptions::standard()
         };
-        let source = Source::remote(FileReader::new(self, content, 0, length));
-        self.put_source(found.kind(), source, to, &options, false, &Silent).await.map(|_| ())
+        if restricts {
+            self.copy_content_restricted(found, content, to, &options, &Silent).await
+        } else {
+            self.copy_content(found, content, to, &options, &Silent).await
+        }
     }
 
     /// A version of a file, removed or not; 0: the current one.

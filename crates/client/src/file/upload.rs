@@ -49,6 +49,7 @@ use crate::types::progress::{Note, Progress, Report, Silent, Tally};
 use crate::chunk::peers::FILE_BYTES_MIN;
 use crate::file::input::{PieceStream, Source};
 use crate::metadata::inode::attrs_and_head;
+use crate::namespace::effects::is_restricted;
 use crate::session::Session;
 
 /// Slots of one file under way at a time; their bytes are bounded by the session's budget.
@@ -68,6 +69,14 @@ pub(crate) struct Target<'a> {
     pub(crate) found: Option<Found>,
     /// Its remote path.
     pub(crate) path: &'a str,
+}
+
+impl Target<'_> {
+    /// Its path, and the session in which that path stays in its directory.
+    fn pinned(&self, session: &Session) -> Result<(Session, RemotePath), ClientError> {
+        let path = remote_path(self.path)?;
+        Ok((session.within_parent(&path, &self.parent), path))
+    }
 }
 
 /// What is put.
@@ -274,12 +283,16 @@ impl Session {
         let mut sent_under = None;
         let mut request = NamedRequest::of(content.named);
         let revision = self.begin_change();
+        // Content for a restricted file goes to no other file that takes its name.
+        let restricted = target.found.as_ref().filter(|found| found.is_live());
+        let restricted =
+            restricted.filter(|it| is_restricted(it.inode(), &it.vault)).map(Found::inode);
         loop {
             if std::mem::take(&mut is_elsewhere)
                 || self.must_resolve(&target.parent, target.found.as_ref())
             {
-                let located =
-                    self.locate_to_change(&remote_path(target.path)?, attrs_and_head()).await?;
+                let (session, path) = target.pinned(self)?;
+                let located = session.locate_to_change(&path, attrs_and_head()).await?;
                 (target.parent, target.found) = (located.parent, located.found);
             }
             if let Some(done) = request.answered(self, target.path).await? {
@@ -289,6 +302,9 @@ impl Session {
                 return Ok(done);
             }
             let goal = Goal::at(&target, &content)?;
+            if restricted.is_some_and(|inode| inode != goal.inode()) {
+                return Err(ClientError::Conflict { what: target.path.to_owned() });
+            }
             if let Goal::Existing(existing) = &goal
                 && content.source.is_repeatable()
             {
@@ -324,7 +340,8 @@ impl Session {
                     if is_exposed {
                         // A revoked user could get the key from the rejected op, and read later versions.
                         drop(attempts);
-                        Box::pin(self.rotate_one(&remote_path(target.path)?)).await?;
+                        let (session, path) = target.pinned(self)?;
+                        Box::pin(session.rotate_one(&path)).await?;
                     }
                     if let Some((cache, chunks)) = current.kept.take() {
                         let (inode, version) = (goal.inode(), goal.version());
@@ -687,9 +704,9 @@ impl Session {
                     is_renewed = true
                 }
                 Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
-                    let path = remote_path(target.path)?;
+                    let (session, path) = target.pinned(self)?;
                     self.retry(&mut attempts, rejection, &path).await?;
-                    let located = self.locate_to_change(&path, attrs_and_head()).await?;
+                    let located = session.locate_to_change(&path, attrs_and_head()).await?;
                     vault = Arc::clone(
                         located.current().map_or(&located.parent.vault, |found| &found.vault),
                     );

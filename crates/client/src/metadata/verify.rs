@@ -46,7 +46,7 @@ pub(crate) use self::identity::user_record;
 pub(crate) use self::listing::{LIST_ATTEMPTS, ListStop, Listing, Position};
 pub use self::members::CosignedCheckpoint;
 pub(crate) use self::members::{Descriptors, Members, Need, check_in_background};
-pub(crate) use self::path::Current;
+pub(crate) use self::path::{Current, Traced};
 pub(crate) use self::principal::Principal;
 pub(crate) use self::query::{Questions, id_bytes};
 pub(crate) use self::record::KnownRecord;

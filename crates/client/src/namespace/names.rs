@@ -19,7 +19,9 @@ use crate::metadata::inode::{
     plain_attrs, seal_attributes, seal_entry,
 };
 use crate::metadata::verify::{Current, ListStop, Listing, Position};
-use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::effects::{AccessEffect, Effects};
+use crate::namespace::entries::entries_in;
+use crate::namespace::relink::Target;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::clock::now_ns;
@@ -144,7 +146,7 @@ impl Session {
 
     /// Makes a directory. With `parents`, also those above it, and one that exists is good.
     pub async fn mkdir(&self, path: &RemotePath, parents: bool) -> Result<(), ClientError> {
-        self.mkdir_as(path, parents, (DIRECTORY_MODE, now_ns())).await
+        self.mkdir_as(path, parents, new_directory_attributes()).await
     }
 
     /// As [`Self::rename`], only if both names are as they were seen.
@@ -157,39 +159,19 @@ impl Session {
         if from == to {
             return self.locate(from, nothing()).await?.live(from).map(|_| Vec::new());
         }
-        if from.names().is_empty() {
-            return Err(ClientError::IsAHome { what: from.to_string() });
-        }
-        if from.contains(to) {
-            return Err(ClientError::IntoItself { what: from.to_string() });
-        }
-        if from.home() != to.home() && to.home().is_some() {
-            return Err(ClientError::CrossHome { what: from.to_string() });
-        }
+        check_paths(from, to)?;
         let mut attempts = self.attempts(from.to_string());
         loop {
             let source = self.locate_to_link(from, guards.want(&guards.source)).await?;
-            let parent = Arc::clone(&source.parent);
-            let moved = source.live(from)?;
-            is_within_reach(&parent, from)?;
-            check_etag(guards.source.as_deref(), Some(&moved), from)?;
+            let source = movable(source, from, guards)?;
             let target = self.locate_to_link(to, guards.want(&guards.target)).await?;
-            is_within_reach(&target.parent, to)?;
+            let effects = self.rename_effects(&source, &target, to, guards).await?;
             let current = target.current();
-            check_etag(guards.target.as_deref(), current, to)?;
-            let mut ops = Vec::new();
-            ops.extend(guards.source.as_ref().and_then(|_| required(&moved)));
-
-            if guards.target.is_some()
-                && let Some(required) = current.and_then(required)
-            {
-                ops.insert(0, required);
-            }
-            let name = Some((moved.key, moved.entry.clone(), moved.hash));
-            let source = Current { live_in: Some(vec![parent.inode]), parent, found: moved, name };
+            let mut ops = Vec::from_iter(guards.target.as_ref().and(current).and_then(required));
+            ops.extend(guards.source.as_ref().and_then(|_| required(&source.found)));
             self.begin_change();
             match self.link(&source, Target { path: to, located: &target }, ops).await? {
-                Ok(effects) => {
+                Ok(()) => {
                     let is_replaced = current.is_some_and(|found| found.kind() == Kind::File);
                     self.bursts().unlinked(&from.exact(), source.parent.inode, false);
                     self.bursts().unlinked(&to.exact(), target.parent.inode, is_replaced);
@@ -203,6 +185,52 @@ impl Session {
                 Err(rejection) => self.retry(&mut attempts, rejection, from).await?,
             }
         }
+    }
+
+    /// The effects that [`Self::rename_if`] would have. Nothing is changed.
+    pub async fn preview_rename(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        guards: &Guards,
+    ) -> Result<Effects, ClientError> {
+        if from == to {
+            return self.locate(from, nothing()).await?.live(from).map(|_| Effects::default());
+        }
+        check_paths(from, to)?;
+        let source = movable(self.locate(from, guards.want(&guards.source)).await?, from, guards)?;
+        let target = self.locate(to, guards.want(&guards.target)).await?;
+        let access = self.rename_effects(&source, &target, to, guards).await?;
+        self.check_writable(&source.parent.vault, from)?;
+        self.check_writable(&target.parent.vault, to)?;
+        let Some(replaced) = target.current() else {
+            return Ok(Effects { access, ..Effects::default() });
+        };
+        let what = to.to_string();
+        match (source.found.kind() == Kind::Directory, replaced.kind() == Kind::Directory) {
+            (true, false) => return Err(ClientError::NotADirectory { what }),
+            (false, true) => return Err(ClientError::IsADirectory { what }),
+            _ => {}
+        }
+        if let Some(directory) = replaced.directory()
+            && !entries_in(self, directory, to, 1).await?.is_empty()
+        {
+            return Err(ClientError::NotEmpty { what });
+        }
+        Ok(Effects { access, removed: vec![to.clone()], ..Effects::default() })
+    }
+
+    /// Checks the target of a move, and returns who loses or gains access.
+    async fn rename_effects(
+        &self,
+        source: &Current,
+        target: &Located,
+        to: &RemotePath,
+        guards: &Guards,
+    ) -> Result<Vec<AccessEffect>, ClientError> {
+        is_within_reach(&target.parent, to)?;
+        check_etag(guards.target.as_deref(), target.current(), to)?;
+        self.link_effects(source, to, &self.audience(&target.parent.vault), target.current()).await
     }
 
     /// Removes an empty directory.
@@ -242,16 +270,19 @@ impl Session {
             };
             return self.make_directory(located, path, false, attributes).await.map(|_| ());
         }
-        let (_, depth) = self.start(path).await?;
+        let depth = match self.base_of(path) {
+            Some(base) => base.path.names().len(),
+            None => self.start(path).await?.1,
+        };
         // What exists is found with one question; what is missing is made from there on.
         match self.directory(path).await {
             Ok(_) => return Ok(()),
-            Err(ClientError::NotFound { .. }) => {}
+            Err(ClientError::NotFound { .. }) if depth < path.names().len() => {}
             Err(error) => return Err(error),
         }
         for at in path.prefixes().skip(depth + 1) {
             let located = self.locate_to_link(&at, nothing()).await?;
-            let attributes = if at == *path { attributes } else { (DIRECTORY_MODE, now_ns()) };
+            let attributes = if at == *path { attributes } else { new_directory_attributes() };
             self.make_directory(located, &at, true, attributes).await?;
         }
         self.save_marks_if_due().await
@@ -289,7 +320,8 @@ impl Session {
                 Ok(_) => return Ok(directory),
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
-            located = self.locate_to_link(path, nothing()).await?;
+            located =
+                self.within_parent(path, &located.parent).locate_to_link(path, nothing()).await?;
         }
     }
 
@@ -412,6 +444,11 @@ impl Session {
     }
 }
 
+/// The mode and time of a directory that is not the copy of another.
+pub(crate) fn new_directory_attributes() -> (u32, i64) {
+    (DIRECTORY_MODE, now_ns())
+}
+
 pub(crate) async fn remove(
     session: &Session,
     path: &RemotePath,
@@ -448,6 +485,30 @@ pub(crate) async fn undelete(session: &Session, path: &RemotePath) -> Result<(),
             Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
         }
     }
+}
+
+/// Rejects a move that no state of the tree allows.
+fn check_paths(from: &RemotePath, to: &RemotePath) -> Result<(), ClientError> {
+    if from.names().is_empty() {
+        return Err(ClientError::IsAHome { what: from.to_string() });
+    }
+    if from.contains(to) {
+        return Err(ClientError::IntoItself { what: from.to_string() });
+    }
+    if from.home() != to.home() && to.home().is_some() {
+        return Err(ClientError::CrossHome { what: from.to_string() });
+    }
+    Ok(())
+}
+
+/// Checks the source of a move.
+fn movable(located: Located, path: &RemotePath, guards: &Guards) -> Result<Current, ClientError> {
+    let parent = Arc::clone(&located.parent);
+    let found = located.live(path)?;
+    is_within_reach(&parent, path)?;
+    check_etag(guards.source.as_deref(), Some(&found), path)?;
+    let name = Some((found.key, found.entry.clone(), found.hash));
+    Ok(Current { live_in: Some(vec![parent.inode]), parent, found, name })
 }
 
 impl Guards {

@@ -1,12 +1,10 @@
 //! Giving a file or directory another name, or a name again. In another vault it gets a new key, and so do the shares inside it.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use coffer_crypto::wrap::FormerContext;
 use coffer_model::access::FormerKey;
-use coffer_model::id::PrincipalId;
-use coffer_model::name::{RemotePath, UserName};
+use coffer_model::name::RemotePath;
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState, LeafHash};
 use coffer_model::op::{Change, Op, Rejection};
 
@@ -14,7 +12,7 @@ use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{
     Found, Located, Wrapped, child_secret, join, nothing, seal_entry, tombstone,
 };
-use crate::metadata::verify::{Current, Vault};
+use crate::metadata::verify::Current;
 use crate::namespace::acl::rotate::deferred;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -22,19 +20,8 @@ use crate::types::error::ClientError;
 /// How often a displaced file is put back while access to its directory keeps changing.
 const PUT_BACK_ATTEMPTS: u32 = 8;
 
-/// The users and groups who lost or gained access to a path through a move or a restore.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AccessEffect {
-    /// The file or directory.
-    pub path: RemotePath,
-    /// Who lost access.
-    pub lost: Vec<UserName>,
-    /// Who gained access.
-    pub gained: Vec<UserName>,
-}
-
-/// The effects of a link that was applied, or why it was rejected.
-pub(crate) type Linked = Result<Vec<AccessEffect>, Rejection>;
+/// Whether a link was applied, or why it was rejected.
+pub(crate) type Linked = Result<(), Rejection>;
 
 /// The name that something is to get.
 #[derive(Clone, Copy)]
@@ -144,7 +131,6 @@ impl Session {
                 reparented.push(share);
             }
         }
-        let effects = self.effects(source, target, &shares).await?;
         ops.push(self.link_op(source, target.located, expected)?);
         let applied = self.apply_guarded(ops).await;
         if crosses {
@@ -162,7 +148,7 @@ impl Session {
         if !shares.is_empty() {
             self.metadata.forget_shares();
         }
-        Ok(Ok(effects))
+        Ok(Ok(()))
     }
 
     /// The shares at and below `found` that the user can open, outermost first, with their paths once `found` is at `to`.
@@ -190,93 +176,6 @@ impl Session {
         }
         shares.retain(|(_, share)| !share.is_closed());
         Ok(shares)
-    }
-
-    async fn effects(
-        &self,
-        source: &Current,
-        target: Target<'_>,
-        shares: &[(RemotePath, Found)],
-    ) -> Result<Vec<AccessEffect>, ClientError> {
-        let (moved, into) = (&source.found, &target.located.parent.vault);
-        let vault = self.vault_with_list(moved).await?;
-        let mut after =
-            self.listed_on(vault.counting().take(usize::from(moved.entry.is_vault_root())));
-        if !moved.entry.is_vault_root() || vault.shared().is_some_and(|list| !list.leaf.restricted)
-        {
-            after.extend(self.listed_on(into.counting()));
-        }
-        let mut before = self.listed_on(vault.counting());
-        if source.live_in.is_none() {
-            // Its own list gives no access while it is in the trash.
-            before = &(&before & &after) & &self.listed_on(source.parent.vault.counting());
-        }
-        let (mut lost, mut gained) = (&before - &after, &after - &before);
-        if let Some(replaced) = target.located.current() {
-            let replaced = self.vault_with_list(replaced).await?;
-            let before = self.listed_on(replaced.counting());
-            lost.extend(&before - &after);
-            gained.extend(&after - &before);
-        }
-        let mut changes = vec![(target.path.clone(), lost, gained)];
-        for (path, share) in
-            shares.iter().filter(|(path, _)| source.live_in.is_none() && path != target.path)
-        {
-            changes.push((
-                path.clone(),
-                BTreeSet::new(),
-                &self.listed_on(share.vault.counting().take(1)) - &after,
-            ));
-        }
-        let mut effects = Vec::new();
-        for (path, lost, gained) in changes {
-            if !lost.is_empty() || !gained.is_empty() {
-                effects.push(AccessEffect {
-                    path,
-                    lost: self.sorted_names(&lost).await?,
-                    gained: self.sorted_names(&gained).await?,
-                });
-            }
-        }
-        Ok(effects)
-    }
-
-    /// A group's admin may move a restricted folder that they cannot open.
-    async fn vault_with_list(&self, found: &Found) -> Result<Arc<Vault>, ClientError> {
-        if found.is_closed() && self.administers_home(&found.vault) {
-            match self.connection().lists_at(found.inode(), found.vault.home()).await {
-                // A server of the previous release.
-                Err(ClientError::Denied { .. }) => {}
-                lists => return lists,
-            }
-        }
-        Ok(Arc::clone(&found.vault))
-    }
-
-    /// The other users and groups on these lists. A group stands for the members of its home.
-    fn listed_on<'a>(&self, vaults: impl Iterator<Item = &'a Vault>) -> BTreeSet<PrincipalId> {
-        let (mut listed, now) = (BTreeSet::new(), self.connection().clock.now());
-        for list in vaults.filter_map(Vault::shared) {
-            let members =
-                list.members.iter().filter(|member| member.is_active(now) && !list.is_group);
-            listed.extend(
-                members
-                    .map(|member| member.principal)
-                    .chain(list.is_group.then_some(list.leaf.owner)),
-            );
-        }
-        listed.remove(&self.principal());
-        listed
-    }
-
-    async fn sorted_names(
-        &self,
-        ids: &BTreeSet<PrincipalId>,
-    ) -> Result<Vec<UserName>, ClientError> {
-        let people = self.metadata.principals(&Vec::from_iter(ids.iter().copied())).await?;
-        let mut names: Vec<UserName> = people.into_iter().map(|who| who.name).collect();
-        names.sort();
-        Ok(names)
     }
 
     /// The op that links `source` under a name that holds the leaf `expected`.

@@ -2,6 +2,7 @@
 //! its names are computed from remembered keys. What comes back is verified step by step, and a
 //! directory that has been replaced meanwhile is noticed, for its inode is another.
 
+mod base;
 mod start;
 
 use std::collections::BTreeSet;
@@ -70,6 +71,13 @@ impl Session {
         path: &RemotePath,
         want: pb::Want,
     ) -> Result<Place, ClientError> {
+        match self.base_of(path) {
+            Some(base) => Box::pin(self.place_within(base, path, want)).await,
+            None => self.place_by_path(path, want).await,
+        }
+    }
+
+    async fn place_by_path(&self, path: &RemotePath, want: pb::Want) -> Result<Place, ClientError> {
         match self.place_by_known_keys(path, want).await {
             // The keys of what is shared have been renewed since they were asked for.
             Err(ClientError::Conflict { .. }) => {

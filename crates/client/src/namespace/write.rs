@@ -69,7 +69,7 @@ impl Session {
             if !is_due {
                 return Ok(place);
             }
-            Box::pin(self.rotate_along(path)).await?;
+            Box::pin(self.rotate_along(&self.real_path(path)?)).await?;
         }
         Err(ClientError::Conflict { what: path.to_string() })
     }

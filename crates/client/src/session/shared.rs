@@ -154,7 +154,11 @@ impl Session {
             journal: Journal::at(user_dir.map(|dir| dir.join("uploads"))),
         };
         let home = Directory::of_home(home, (generation, secret), former_homes, &vault);
-        Ok(Self { shared: Arc::new(shared), metadata: Metadata::start(connection, name, home) })
+        Ok(Self {
+            shared: Arc::new(shared),
+            metadata: Metadata::start(connection, name, home),
+            base: None,
+        })
     }
 
     /// Continues under another login of the same user, without interrupting operations in flight. Returns false, and changes
@@ -237,7 +241,7 @@ impl Session {
 
     /// The same session, reading a revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
-        Self { shared: Arc::clone(&self.shared), metadata: self.metadata.at_revision(at) }
+        Self { metadata: self.metadata.at_revision(at), ..self.clone() }
     }
 
     /// The attempts of one operation on what a path names.

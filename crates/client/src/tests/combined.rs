@@ -1,6 +1,6 @@
 //! All features together, against a plain model. Four users and two groups work on a few names, so that sharing, moves,
 //! history and key rotation collide. The cluster is honest and steps never overlap, so no step may report tampering or a
-//! conflict.
+//! conflict. [`secrecy`] checks that no step exposes content without announcing it.
 //!
 //! A run is a script with one step per line, such as `7 ann mv /ann/a /ann/b`. A failure prints the seed and the shrunk
 //! script; once the fault is fixed, add the script to `combined/regressions.txt`.
@@ -28,6 +28,7 @@ mod model;
 mod operations;
 mod predict;
 mod runner;
+mod secrecy;
 
 /// About a minute in the debug build.
 const SEEDS_DEFAULT: u64 = 120;

@@ -414,7 +414,7 @@ async fn a_restricted_directory_is_closed_and_nothing_else() {
     assert!(!fetched.join("secret").exists());
     let copied = bob.copy(&path("/ada/w"), &path("/bob/w"), true, &Silent).await;
     assert!(is_denied(&copied));
-    assert_eq!(names(&bob, "/bob/w").await, ["open", "secret"]);
+    assert_eq!(names(&bob, "/bob/w").await, ["open"]);
 }
 
 /// Goal: a list that changes while files are put stops none of them. Method: a tree is put while its directory is shared,

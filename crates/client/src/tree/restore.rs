@@ -2,10 +2,13 @@
 //! resolves them by ordinary ops, without sending content. Concurrent changes are left alone and reported.
 //!
 //! Missing names are linked first, from the top down; then files get their earlier versions. Extra names are removed last, and
-//! only if everything that they might stand in for is back.
+//! only if everything that they might stand in for is back. An item that gets more readers is the exception: [`prepare`] restores
+//! its inside before it is linked.
 
 mod apply;
 mod compare;
+mod newer;
+mod prepare;
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,9 +18,10 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
+use self::prepare::Early;
 use crate::history::past::Moment;
 use crate::metadata::inode::{Directory, Found};
-use crate::namespace::relink::AccessEffect;
+use crate::namespace::effects::{AccessEffect, Audience, record_access, record_path};
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
@@ -41,8 +45,12 @@ pub struct SetBack {
     pub failed: u64,
     /// The revision before: setting the directory back to it undoes all of this.
     pub revision: u64,
-    /// Who lost or regained access, for the first [`FAILURES_MAX`] paths.
+    /// The revision afterwards; 0 for a preview. An undo with [`SetBackMode::ApplyPreviewed`] of it keeps later changes.
+    pub revision_after: u64,
+    /// Who loses or gains access, for the first [`FAILURES_MAX`] paths and for every user who gains.
     pub access: Vec<AccessEffect>,
+    /// The first [`FAILURES_MAX`] items that go to the trash.
+    pub removed: Vec<RemotePath>,
 }
 
 /// What becomes of the differences.
@@ -54,6 +62,8 @@ pub enum SetBackMode {
     Apply,
     /// Those that a preview has told are put right ([`SetBack::revision`]); what was changed since stays as it is.
     ApplyPreviewed(u64),
+    /// The preview of [`Self::ApplyPreviewed`].
+    PreviewUntil(u64),
 }
 
 /// A name that should lead to something else than it does.
@@ -66,6 +76,13 @@ struct Missing {
     was_in: Arc<Directory>,
     /// The directories that it is in now.
     now_in: Vec<InodeId>,
+    /// What has its name now.
+    displaced: Option<Found>,
+    /// Who can read `parent` after the rollback.
+    around: Arc<Audience>,
+    /// Whether it gets more readers.
+    widens: bool,
+    effects: Vec<AccessEffect>,
 }
 
 /// A file or directory whose content or attributes differ.
@@ -79,6 +96,8 @@ struct Changed {
 struct Extra {
     path: RemotePath,
     found: Found,
+    /// Whether something was written into it after the state that is rolled back.
+    has_newer: bool,
 }
 
 #[derive(Default)]
@@ -101,6 +120,21 @@ struct Tally {
     is_incomplete: bool,
 }
 
+/// A plan that is being applied.
+struct Execution<'a> {
+    session: &'a Session,
+    tally: &'a mut Tally,
+    /// The extra names that may be displaced, by path.
+    extra: HashMap<String, &'a Found>,
+    /// The items that get their names back.
+    moving: HashSet<InodeId>,
+    linked: HashSet<InodeId>,
+    /// The paths that could not be linked. Each failure stands for everything below it.
+    failed: HashSet<String>,
+    /// The directories from below which an item may be moved.
+    roots: Vec<InodeId>,
+}
+
 impl Session {
     /// Sets a directory back to how it was, with everything below it; or only tells what that would change.
     pub async fn restore_tree(
@@ -113,7 +147,9 @@ impl Session {
         let then = self.as_of(moment).await?;
         let before = self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         let now = self.at_revision(match mode {
-            SetBackMode::ApplyPreviewed(revision) => revision.min(before),
+            SetBackMode::ApplyPreviewed(revision) | SetBackMode::PreviewUntil(revision) => {
+                revision.min(before)
+            }
             SetBackMode::Preview | SetBackMode::Apply => before,
         });
         let report = SetBack { revision: before, ..SetBack::default() };
@@ -126,9 +162,15 @@ impl Session {
         };
         let mut plan = Box::pin(compare::compare(&then, &now, &mut tally)).await?;
         plan.missing.sort_by_key(|item| item.path.names().len());
-        match mode {
-            SetBackMode::Preview => preview(&plan, &mut tally),
-            _ => Box::pin(execute(self, &plan, &mut tally)).await?,
+        if now.metadata.at() < before {
+            Box::pin(newer::mark_newer(self, &now, &mut plan)).await?;
+        }
+        if matches!(mode, SetBackMode::Preview | SetBackMode::PreviewUntil(_)) {
+            preview(&plan, &mut tally);
+        } else {
+            Box::pin(execute(self, &plan, &mut tally)).await?;
+            tally.report.revision_after =
+                self.as_of(Moment::Revision(u64::MAX)).await?.metadata.at();
         }
         self.save_marks().await?;
         Ok(tally.report)
@@ -140,93 +182,165 @@ fn preview(plan: &Plan, tally: &mut Tally) {
     let linked: HashSet<InodeId> = plan.missing.iter().map(|item| item.then.inode()).collect();
     for item in &plan.missing {
         tally.count(Step::Add, &item.path, item.then.kind());
+        tally.note_access(item);
     }
     for item in plan.changed.iter().filter(|item| !linked.contains(&item.then.inode())) {
         tally.count(Step::Change("then"), &item.path, item.then.kind());
     }
     for item in plan.extra.iter().filter(|_| !is_incomplete) {
+        if item.has_newer {
+            tally.leave_alone(&item.path, changed_meanwhile(&item.path));
+            continue;
+        }
         tally.count(Step::Delete, &item.path, item.found.kind());
+        tally.note_removal(item, &linked);
     }
 }
 
 async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<(), ClientError> {
-    let extra: HashMap<String, &Found> =
-        plan.extra.iter().map(|item| (item.path.exact(), &item.found)).collect();
-    let (mut linked, mut failed) = (HashSet::new(), HashSet::new());
-    let levels: Vec<_> = plan
-        .missing
-        .chunk_by(|one, other| one.path.names().len() == other.path.names().len())
-        .collect();
-    for batch in levels.into_iter().flat_map(|level| level.chunks(IN_FLIGHT)).collect::<Vec<_>>() {
-        let (skipped, batch): (Vec<&Missing>, Vec<&Missing>) =
-            batch.iter().partition(|item| is_below(&failed, &item.path));
-        skipped.into_iter().for_each(|item| tally.keep(item));
-        let work = batch.iter().map(|item| {
-            let displaced = extra
-                .get(&item.path.exact())
-                .copied()
-                .filter(|found| !tally.kept.contains(&found.inode()));
-            apply::link(session, item, displaced, &plan.roots).boxed()
-        });
-        for (item, result) in batch.iter().zip(join_all(work).await) {
-            if let Some(effects) = tally.settle(Step::Add, &item.path, item.then.kind(), result)? {
-                linked.insert(item.then.inode());
-                tally.report.access.extend(effects);
-                tally.report.access.truncate(FAILURES_MAX);
-            } else {
-                failed.insert(item.path.exact());
-                tally.keep(item);
-            }
-        }
-    }
-    let changed: Vec<&Changed> = plan
-        .changed
-        .iter()
-        .filter(|item| !failed.contains(&item.path.exact()) && !is_below(&failed, &item.path))
-        .collect();
-    for batch in changed.chunks(IN_FLIGHT) {
-        let work = batch.iter().map(|item| apply::revert(session, item).boxed());
-        for (item, result) in batch.iter().zip(join_all(work).await) {
-            tally.settle(Step::Change("then"), &item.path, item.then.kind(), result)?;
-        }
-    }
-    let is_incomplete = tally.is_incomplete;
-    let extra: Vec<&Extra> =
-        plan.extra.iter().filter(|item| !is_below(&failed, &item.path)).collect();
-    for batch in extra.chunks(IN_FLIGHT) {
-        let work = batch.iter().map(|item| {
-            let is_kept = is_incomplete || tally.kept.contains(&item.found.inode());
-            apply::remove(session, item, &linked, is_kept).boxed()
-        });
-        for (item, result) in batch.iter().zip(join_all(work).await) {
-            tally.settle(Step::Delete, &item.path, item.found.kind(), result)?;
-        }
-    }
-    Ok(())
+    let mut execution = Execution {
+        session,
+        tally,
+        extra: plan
+            .extra
+            .iter()
+            .filter(|item| !item.has_newer)
+            .map(|item| (item.path.exact(), &item.found))
+            .collect(),
+        moving: plan.missing.iter().map(|item| item.then.inode()).collect(),
+        linked: HashSet::new(),
+        failed: HashSet::new(),
+        roots: plan.roots.clone(),
+    };
+    let (early, mut changed, mut extra) = Early::of(plan);
+    let (held, free): (Vec<&Missing>, Vec<&Missing>) =
+        plan.missing.iter().partition(|item| early.holds_back(&item.path));
+    execution.link(&free).await?;
+    Box::pin(execution.prepare(&early, &held)).await?;
+    execution.link(&held).await?;
+    changed.retain(|item| !execution.has_failed(&item.path));
+    let changed = Vec::from_iter(changed.into_iter().map(|item| (item, item.path.clone())));
+    execution.revert(&changed).await?;
+    extra.retain(|item| item.path.split().is_none_or(|(parent, _)| !execution.has_failed(&parent)));
+    let extra = Vec::from_iter(extra.into_iter().map(|item| (item, item.path.clone())));
+    execution.remove(&extra).await.map(drop)
 }
 
-/// Whether a path is inside a directory that could not be restored. That failure stands for everything in it.
-fn is_below(failed: &HashSet<String>, path: &RemotePath) -> bool {
-    !failed.is_empty()
-        && path.prefixes().any(|above| above != *path && failed.contains(&above.exact()))
+impl Execution<'_> {
+    /// Links names, which are sorted by depth.
+    async fn link(&mut self, missing: &[&Missing]) -> Result<(), ClientError> {
+        let mut batches = Vec::new();
+        for level in
+            missing.chunk_by(|one, other| one.path.names().len() == other.path.names().len())
+        {
+            batches.extend(level.chunks(IN_FLIGHT));
+        }
+        for batch in batches {
+            let (skipped, batch): (Vec<&Missing>, Vec<&Missing>) =
+                batch.iter().partition(|item| self.has_failed(&item.path));
+            skipped.into_iter().for_each(|item| self.tally.keep(item));
+            let mut work = Vec::new();
+            for item in &batch {
+                let displaced = self.extra.get(&item.path.exact()).copied();
+                let displaced = displaced.filter(|found| !self.tally.kept.contains(&found.inode()));
+                work.push(apply::link(self.session, item, displaced, &self.roots).boxed());
+            }
+            let results = join_all(work).await;
+            for (item, result) in batch.iter().zip(results) {
+                if self.tally.settle(Step::Add, &item.path, item.then.kind(), result)? {
+                    self.linked.insert(item.then.inode());
+                    self.tally.note_access(item);
+                } else {
+                    self.skip(item);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reverts items, each at its current path. Returns the paths of those that failed.
+    async fn revert(
+        &mut self,
+        changed: &[(&Changed, RemotePath)],
+    ) -> Result<Vec<RemotePath>, ClientError> {
+        let mut failed = Vec::new();
+        for batch in changed.chunks(IN_FLIGHT) {
+            let mut work = Vec::new();
+            for (item, at) in batch {
+                work.push(apply::revert(self.session, item, at).boxed());
+            }
+            for ((item, _), result) in batch.iter().zip(join_all(work).await) {
+                if !self.tally.settle(Step::Change("then"), &item.path, item.then.kind(), result)? {
+                    failed.push(item.path.clone());
+                }
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Removes names, each at its current path. Returns the directories of those that stay.
+    async fn remove(
+        &mut self,
+        extra: &[(&Extra, RemotePath)],
+    ) -> Result<Vec<RemotePath>, ClientError> {
+        let (is_incomplete, mut failed) = (self.tally.is_incomplete, Vec::new());
+        for batch in extra.chunks(IN_FLIGHT) {
+            let mut work = Vec::new();
+            for (item, at) in batch {
+                let is_kept = is_incomplete || self.tally.kept.contains(&item.found.inode());
+                work.push(apply::remove(self.session, item, at, &self.linked, is_kept).boxed());
+            }
+            let results = join_all(work).await;
+            for ((item, _), result) in batch.iter().zip(results) {
+                if self.tally.settle(Step::Delete, &item.path, item.found.kind(), result)? {
+                    self.tally.note_removal(item, &self.moving);
+                } else {
+                    failed.extend(item.path.split().map(|(parent, _)| parent));
+                }
+            }
+        }
+        Ok(failed)
+    }
+
+    /// Leaves an item where it is.
+    fn skip(&mut self, item: &Missing) {
+        self.failed.insert(item.path.exact());
+        self.tally.keep(item);
+    }
+
+    /// Whether a path is at or below one that could not be linked.
+    fn has_failed(&self, path: &RemotePath) -> bool {
+        !self.failed.is_empty() && path.prefixes().any(|at| self.failed.contains(&at.exact()))
+    }
 }
 
 impl Tally {
-    /// Counts a step or reports its failure.
-    fn settle<T>(
+    /// Counts a step or reports its failure. Returns whether it succeeded.
+    fn settle(
         &mut self,
         step: Step,
         path: &RemotePath,
         kind: Kind,
-        result: Result<T, ClientError>,
-    ) -> Result<Option<T>, ClientError> {
-        match result {
-            Ok(done) => {
-                self.count(step, path, kind);
-                self.progress.done(&self.shown(path));
-                Ok(Some(done))
-            }
-            Err(error) => self.fail(path, error).map(|()| None),
+        result: Result<(), ClientError>,
+    ) -> Result<bool, ClientError> {
+        if let Err(error) = result {
+            return self.fail(path, error).map(|()| false);
+        }
+        self.count(step, path, kind);
+        self.progress.done(&self.shown(path));
+        Ok(true)
+    }
+
+    fn note_access(&mut self, item: &Missing) {
+        for effect in &item.effects {
+            record_access(&mut self.report.access, effect.clone());
+        }
+    }
+
+    /// An item that is `moving` only loses this name.
+    fn note_removal(&mut self, item: &Extra, moving: &HashSet<InodeId>) {
+        if !moving.contains(&item.found.inode()) {
+            record_path(&mut self.report.removed, &item.path);
         }
     }
 

@@ -88,7 +88,8 @@ impl Restore {
         };
         let target = to.as_ref().unwrap_or(&remote);
         let takes_a_place = session.stat(target).await.is_ok_and(|stat| stat.version == 0);
-        let Restored { stat, access } = session.restore_if(&remote, version, target, None).await?;
+        let Restored { stat, access, .. } =
+            session.restore_if(&remote, version, target, None).await?;
         let (to, now) = (to.as_ref().unwrap_or(&remote), stat.version);
         // Directories have no versions.
         let as_version = if now > 0 { format!(" as version {now}") } else { String::new() };

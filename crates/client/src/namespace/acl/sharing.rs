@@ -154,7 +154,7 @@ impl Session {
                 clashes = self.path_clashes(path, (list.inode, list.owner), &user).await?;
             }
             let rotates = list.needs_new_key();
-            match self.store_list(&list, StoredPath::New(path), rotates).await? {
+            match self.store_list(&list, StoredPath::New(&self.real_path(path)?), rotates).await? {
                 Ok(_) => {
                     self.rotate_nested(&list, path).await?;
                     self.save_marks_if_due().await?;
@@ -417,7 +417,7 @@ impl Session {
         outcome
     }
 
-    fn is_group(&self, principal: PrincipalId) -> bool {
+    pub(crate) fn is_group(&self, principal: PrincipalId) -> bool {
         self.connection().verifier.founder(principal).is_some()
     }
 

@@ -63,7 +63,7 @@ impl Session {
                 return Err(ClientError::IsADirectory { what: from.to_string() });
             }
             let staged = outbox.staging_path()?;
-            let copied = self.copy(from, &staged, true, progress).await;
+            let copied = self.copy_unrestricted(from, &staged, progress).await;
             return outbox.deliver_directory(&staged, stored_name(from), copied).await;
         }
         outbox.deliver(|place| put(self, place, what, progress)).await

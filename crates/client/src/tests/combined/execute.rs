@@ -1,5 +1,7 @@
 //! The engine's side: one session per user on the in-memory cluster, and the call that each operation makes.
 
+mod placing;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
@@ -19,8 +21,8 @@ use crate::local::state_dir::StateDir;
 use crate::testing::{FakeCluster, START_MS, TestUser};
 use crate::tests::drafts;
 use crate::{
-    AccessChange, ClientError, GroupChange, Moment, PublishOptions, PutOptions, Session,
-    SetBackMode, Silent, SyncOptions, Which, WriteOptions,
+    AccessChange, AccessEffect, ClientError, GroupChange, Moment, PublishOptions, PutOptions,
+    Session, Silent, SyncOptions, Which, WriteOptions,
 };
 
 pub(super) struct Cluster {
@@ -30,6 +32,8 @@ pub(super) struct Cluster {
     pub(super) sessions: BTreeMap<Name, Session>,
     /// The revision at each of the model's times.
     pub(super) revisions: Vec<u64>,
+    /// What the dry run of the last step reported.
+    pub(super) announced: Vec<AccessEffect>,
     dir: TempDir,
 }
 
@@ -44,8 +48,8 @@ pub(super) fn principal(name: Name) -> UserName {
 impl Cluster {
     pub(super) async fn start() -> Self {
         let (servers, dir) = (FakeCluster::start_signing(), tempfile::tempdir().unwrap());
-        let (users, machines, sessions, revisions) = Default::default();
-        let mut cluster = Self { servers, users, machines, sessions, revisions, dir };
+        let (users, machines, sessions, revisions, announced) = Default::default();
+        let mut cluster = Self { servers, users, machines, sessions, revisions, announced, dir };
         for user in USERS {
             cluster.users.insert(user, cluster.servers.register(user).await);
             cluster.login(user).await;
@@ -62,6 +66,7 @@ impl Cluster {
         // The cached share list expires by the wall clock, which would make runs differ.
         self.sessions[step.user].metadata.forget_shares();
         self.servers.tick(START_MS + 1000 * history.states.len() as u64);
+        self.announced.clear();
         let result = match &step.operation {
             Operation::Lose(lost) => Box::pin(self.lose(history, lost)).await,
             _ => Box::pin(self.call(history, step)).await,
@@ -160,7 +165,8 @@ impl Cluster {
                 draft.write(1, &step.content(0)).await?;
                 draft.commit().await
             }
-            Operation::Move(from, to) => session.rename(&remote(from), &remote(to)).await.map(drop),
+            Operation::Move(from, to) => self.rename(&session, &remote(from), &remote(to)).await,
+            Operation::Copy(from, to, meanwhile) => self.copy(&session, from, to, *meanwhile).await,
             Operation::Remove(path) => session.remove(&remote(path), true).await,
             Operation::List(path, change) => {
                 let change = match *change {
@@ -207,7 +213,9 @@ impl Cluster {
                 session.publish(&remote(path), &options, &Silent).await.map(drop)
             }
             Operation::Unpublish(name) => session.unpublish(name).await.map(drop),
-            Operation::Undelete(path) => session.undelete(&remote(path)).await.map(drop),
+            Operation::Undelete(path) => {
+                self.restore(&session, (&remote(path), Which::Last), &remote(path), Some("")).await
+            }
             Operation::Untrash(path, removal, to) => {
                 let base = history.now().start(step.user, path).map_or(&path[..1], |root| root.0);
                 let during =
@@ -216,24 +224,20 @@ impl Cluster {
                 let row =
                     rows.iter().find(|row| row.path == path && during.contains(&row.revision));
                 let row = row.ok_or_else(|| ClientError::not_found("the trash row"))?;
-                session.restore(&path, Which::Revision(row.revision), &remote(to)).await.map(drop)
+                self.restore(&session, (&path, Which::Revision(row.revision)), &remote(to), None)
+                    .await
             }
             Operation::Revert(path) => {
                 let previous = session.stat(&remote(path)).await?.version.saturating_sub(1);
                 session.restore_version(&remote(path), previous).await.map(drop)
             }
             Operation::Restore(path, moment) => {
-                let path = remote(path);
-                session.restore(&path, Which::Revision(revision(moment)), &path).await.map(drop)
+                let (path, which) = (remote(path), Which::Revision(revision(moment)));
+                self.restore(&session, (&path, which), &path, None).await
             }
             Operation::Rollback(path, moment) => {
                 let (path, moment) = (remote(path), Moment::Revision(revision(moment)));
-                worst(
-                    session
-                        .restore_tree(&path, moment, SetBackMode::Apply, Arc::new(Silent))
-                        .await?
-                        .failures,
-                )
+                self.roll_back(&session, &path, moment).await
             }
             Operation::Purge(path) => {
                 let key = self.users[step.user].unlock();

@@ -25,6 +25,12 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
     generator.add(Some("cy"), "add crew USER MEMBERSHIP");
     generator.add(Some("ann"), &format!("sync /{home}/a FILES"));
     generator.add(Some("ann"), &format!("sync /{home}/b FILES"));
+    if seed % 3 == 1 {
+        // A restricted folder in a share, which random steps rarely produce.
+        generator.add(Some("ann"), &format!("sync /{home}/a/c FILES"));
+        generator.add(Some("ann"), &format!("share /{home}/a PRINCIPAL ROLE"));
+        generator.add(Some("ann"), &format!("restrict /{home}/a/c"));
+    }
     let templates: Vec<&str> =
         TEMPLATES.iter().flat_map(|(weight, text)| [*text].repeat(*weight)).collect();
     for _ in 0..STEPS {
@@ -119,6 +125,7 @@ impl Generator {
         let fits = |path: &Path| (anywhere || path[0] == *home) && path.last() != Some(&PUBLIC);
         let live = || paths.iter().filter(|(path, _)| fits(path));
         let folders = || live().filter(|(_, id)| now.is_folder(*id)).map(|(path, _)| path);
+        let restricted = || live().filter(|(_, id)| now.is_restricted(*id));
         Some(match word {
             "USER" => random.pick(USERS)?.to_owned(),
             "GROUP" => random.pick(GROUPS)?.to_owned(),
@@ -132,6 +139,11 @@ impl Generator {
             }
             "FOLDER" => show(random.pick(folders())?),
             "NEW" => show(&join(random.pick(folders())?, random.pick(NAMES)?)),
+            "SECRET" => show(&random.pick(restricted())?.0),
+            "HIDDEN" => {
+                let (folder, _) = random.pick(restricted().filter(|(_, id)| now.is_folder(*id)))?;
+                show(&join(folder, random.pick(NAMES)?))
+            }
             "OLD" => show(random.pick(history.paths.iter().filter(|path| fits(path)))?),
             "ITEM" => {
                 // Folders and shares are where features meet.

@@ -200,6 +200,25 @@ impl State {
         self.lists(id).iter().any(|(_, list)| list.restricted)
     }
 
+    /// Whether the item's own list is restricted, and not public.
+    pub(super) fn excludes_others(&self, id: Id) -> bool {
+        self.list(id).is_some_and(|list| list.restricted && !list.public)
+    }
+
+    /// The users and groups on the lists that count for an item. A group's home stands for the group.
+    pub(super) fn audience(&self, id: Id) -> BTreeSet<Name> {
+        let mut names = BTreeSet::new();
+        for (id, list) in self.lists(id) {
+            match self.items[id].parent {
+                None => names.extend([self.items[id].name]),
+                Some(_) => {
+                    names.extend(list.members.keys().copied().chain(list.public.then_some(PUBLIC)))
+                }
+            }
+        }
+        names
+    }
+
     /// The user's role in a group. Users count as their own admins.
     pub(super) fn membership(&self, user: Name, principal: Name) -> Option<Role> {
         self.list(self.home(principal)?)?.members.get(user).copied()

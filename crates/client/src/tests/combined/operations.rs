@@ -14,7 +14,15 @@ pub(super) const TEMPLATES: &[(usize, &str)] = &[
     (2, "edit ITEM"),
     (2, "patch ITEM"),
     (14, "mv ITEM NEW"),
+    (4, "mv ITEM HIDDEN"),
+    (3, "put SECRET"),
+    (2, "cp ITEM NEW"),
+    (1, "cp ITEM ITEM"),
+    (2, "cp SECRET NEW"),
+    (1, "cp-mv ITEM HIDDEN NAME"),
+    (1, "cp-rm ITEM HIDDEN"),
     (8, "rm ITEM"),
+    (2, "rm SECRET"),
     (14, "share ITEM PRINCIPAL ROLE"),
     (6, "unshare ITEM PRINCIPAL"),
     (4, "restrict ITEM"),
@@ -59,6 +67,8 @@ pub(super) enum Operation {
     Save(Path),
     Patch(Path),
     Move(Path, Path),
+    /// `cp -r`, during which something may happen to the destination's parent.
+    Copy(Path, Path, Option<Meanwhile>),
     Remove(Path),
     List(Path, ListChange),
     CreateGroup(Name),
@@ -98,6 +108,13 @@ pub(super) enum Operation {
     Past(After),
 }
 
+/// What happens to a folder just after a copy has created its top directory there.
+#[derive(Clone, Copy)]
+pub(super) enum Meanwhile {
+    Rename(Name),
+    Remove,
+}
+
 #[derive(Clone, Copy)]
 pub(super) enum ListChange {
     Share(Name, Role),
@@ -125,6 +142,11 @@ impl Step {
             ["save", at] => Operation::Save(path(at)),
             ["patch", at] => Operation::Patch(path(at)),
             ["mv", from, to] => Operation::Move(path(from), path(to)),
+            ["cp", from, to] => Operation::Copy(path(from), path(to), None),
+            ["cp-mv", from, to, new] => {
+                Operation::Copy(path(from), path(to), Some(Meanwhile::Rename(name(new))))
+            }
+            ["cp-rm", from, to] => Operation::Copy(path(from), path(to), Some(Meanwhile::Remove)),
             ["rm", at] => Operation::Remove(path(at)),
             ["share", at, who, it] => {
                 Operation::List(path(at), ListChange::Share(name(who), role(it)))

@@ -1,5 +1,6 @@
 //! What each operation does to the model, and when it must be rejected.
 
+mod copy;
 mod restore;
 
 use coffer_model::object::Role;
@@ -53,10 +54,11 @@ impl Change<'_> {
                 let id = self.open(path, Role::Writer)?;
                 let (old, new) = (now.content(id)?, step.content(0));
                 let rest = old.get(1 + new.len()..).unwrap_or_default();
-                self.state.write(id, [&old[..1], &new, rest].concat().into());
+                self.state.write(id, [old.get(..1).unwrap_or(&[0]), &new, rest].concat().into());
             }
             Operation::Move(from, to) if from == to => return Some(Expect::Either),
             Operation::Move(from, to) => self.rename(from, to)?,
+            Operation::Copy(from, to, meanwhile) => return self.copy_path(from, to, *meanwhile),
             Operation::Remove(path) => self.state.remove(self.removable(path)?),
             Operation::List(path, change) => return self.change_list(path, *change),
             Operation::CreateGroup(group) => self.state.create_home(group, user),
@@ -86,7 +88,12 @@ impl Change<'_> {
                     return Some(Expect::Unspecified);
                 };
                 let then = &history.states[last.time - 1];
-                return self.restore(id?, then, path, history.must_see(user, id?, then.time));
+                return self.restore(
+                    id?,
+                    then,
+                    (path, path),
+                    history.must_see(user, id?, then.time),
+                );
             }
             Operation::Restore(path, step) => {
                 let (then, (base, root)) = (history.at(*step), now.start(user, path)?);
@@ -94,7 +101,12 @@ impl Change<'_> {
                 let Some(id) = id.filter(|_| self.is_plain(path)) else {
                     return Some(Expect::Unspecified);
                 };
-                return self.restore(id, then, path, history.must_find(user, root, id, then));
+                return self.restore(
+                    id,
+                    then,
+                    (path, path),
+                    history.must_find(user, root, id, then),
+                );
             }
             Operation::Rollback(path, step) => return self.roll_back(path, history.at(*step)),
             Operation::Purge(path) => {

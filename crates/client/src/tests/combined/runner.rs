@@ -9,6 +9,7 @@ use super::execute::Cluster;
 use super::history::History;
 use super::operations::{Operation, Step};
 use super::predict::{Expect, predict};
+use super::secrecy;
 use crate::types::error::ClientError;
 
 /// Time is paused and advances only while the engine waits, so only a retry loop takes this long.
@@ -80,7 +81,7 @@ pub(super) fn judge<T>(
     }
 }
 
-/// Returns the verbs of the steps that succeeded as predicted.
+/// Returns the verbs of the steps that took effect as predicted.
 pub(super) fn run(script: &[Step]) -> Result<BTreeSet<String>, Failure> {
     let mut runtime = tokio::runtime::Builder::new_current_thread();
     runtime.enable_all().start_paused(true).build().unwrap().block_on(async {
@@ -93,7 +94,9 @@ pub(super) fn run(script: &[Step]) -> Result<BTreeSet<String>, Failure> {
                 .unwrap_or_else(|_| Err(Failure::new(step.verb(), "keeps retrying", &step.line)))
             {
                 Ok(Expect::Unspecified) => break,
-                Ok(Expect::Success) => _ = succeeded.insert(step.verb().to_owned()),
+                Ok(Expect::Success | Expect::Partial) => {
+                    _ = succeeded.insert(step.verb().to_owned())
+                }
                 Ok(_) => {}
                 Err(failure) => return Err(Failure { label: step.label, ..failure }),
             }
@@ -109,6 +112,7 @@ async fn run_step(
 ) -> Result<Expect, Failure> {
     let (expect, changed) = predict(history, step);
     let result = cluster.execute(history, step).await;
+    secrecy::check(cluster, history, step).await?;
     let succeeded = judge(step.verb(), &step.line, expect, result)?.is_some();
     history.push(if succeeded || expect == Expect::Partial {
         changed

@@ -4,13 +4,14 @@
 use std::collections::HashSet;
 
 use coffer_model::id::InodeId;
+use coffer_model::name::RemotePath;
 
 use super::compare::{attributes, is_same_content};
 use super::{Changed, Extra, Missing, changed_meanwhile};
 use crate::file::restore::restoring;
 use crate::metadata::inode::{Found, attrs_and_head};
 use crate::namespace::names::required;
-use crate::namespace::relink::{AccessEffect, Target};
+use crate::namespace::relink::Target;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -20,13 +21,13 @@ pub(super) async fn link(
     item: &Missing,
     displaced: Option<&Found>,
     roots: &[InodeId],
-) -> Result<Vec<AccessEffect>, ClientError> {
+) -> Result<(), ClientError> {
     let path = &item.path;
     let mut attempts = session.attempts(path.to_string());
     loop {
         let located = session.locate_to_link(path, attrs_and_head()).await?;
         if located.current().is_some_and(|found| found.inode() == item.then.inode()) {
-            return Ok(Vec::new());
+            return Ok(());
         }
         let source = session.metadata.current(&item.was_in, &item.then).await?;
         let is_as_compared = located.parent.inode == item.parent
@@ -42,15 +43,19 @@ pub(super) async fn link(
         }
         let guards = located.current().and_then(required).into_iter().collect();
         match session.link_displacing(&source, Target { path, located: &located }, guards).await? {
-            Ok(effects) => return Ok(effects),
+            Ok(()) => return Ok(()),
             Err(rejection) => session.retry(&mut attempts, rejection, path).await?,
         }
     }
 }
 
-/// Gives a file or directory its earlier content and attributes.
-pub(super) async fn revert(session: &Session, item: &Changed) -> Result<(), ClientError> {
-    let Changed { path, then, now } = item;
+/// Gives the file or directory at `path` its earlier content and attributes.
+pub(super) async fn revert(
+    session: &Session,
+    item: &Changed,
+    path: &RemotePath,
+) -> Result<(), ClientError> {
+    let Changed { then, now, .. } = item;
     let mut attempts = session.attempts(path.to_string());
     loop {
         let located = session.locate_to_change(path, attrs_and_head()).await?;
@@ -95,22 +100,25 @@ pub(super) async fn revert(session: &Session, item: &Changed) -> Result<(), Clie
 pub(super) async fn remove(
     session: &Session,
     item: &Extra,
+    path: &RemotePath,
     linked: &HashSet<InodeId>,
     is_kept: bool,
 ) -> Result<(), ClientError> {
-    let located = session.locate(&item.path, attrs_and_head()).await?;
+    let located = session.locate(path, attrs_and_head()).await?;
     match located.current().filter(|found| !linked.contains(&found.inode())) {
         None => Ok(()),
-        Some(found) if !is_unchanged(&item.found, found) => Err(changed_meanwhile(&item.path)),
+        Some(found) if item.has_newer || !is_unchanged(&item.found, found) => {
+            Err(changed_meanwhile(path))
+        }
         Some(_) if is_kept => Err(ClientError::Invalid {
             what: "not removed, because other files could not be restored".to_owned(),
         }),
-        Some(found) => session.remove_if(&item.path, true, &found.etag()).await,
+        Some(found) => session.remove_if(path, true, &found.etag()).await,
     }
 }
 
 /// A key rotation changes an entry, but neither its inode nor its version.
-fn is_unchanged(compared: &Found, found: &Found) -> bool {
+pub(super) fn is_unchanged(compared: &Found, found: &Found) -> bool {
     let state = |it: &Found| (it.inode(), it.head.as_ref().map(|head| head.hash));
     state(compared) == state(found)
 }

@@ -12,12 +12,13 @@ use futures_util::future::{FutureExt, join_all};
 use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
 use crate::metadata::verify::{Current, Listing};
+use crate::namespace::effects::Audience;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
 /// Names requested at a time.
-const PAGE: u32 = 500;
+pub(super) const PAGE: u32 = 500;
 /// Differences that are held in memory.
 const DIFFERENCES_MAX: usize = 500_000;
 
@@ -28,8 +29,24 @@ struct Comparison<'a> {
     plan: Plan,
     /// Missing names whose inodes are still to be found.
     unlocated: Vec<Missing>,
-    /// Directories that are still to be compared: the path, and the directory as it was and as it is.
-    pending: Vec<(RemotePath, Arc<Directory>, Arc<Directory>)>,
+    /// Directories that are still to be compared, each as it was and as it is.
+    pending: Vec<(RemotePath, Parent, Arc<Directory>)>,
+}
+
+/// The directory whose names are compared.
+struct Parent {
+    /// The directory that had them at the earlier revision.
+    was: Arc<Directory>,
+    /// The one that gets them.
+    inode: InodeId,
+    /// Who can read that after the rollback.
+    audience: Arc<Audience>,
+}
+
+impl Parent {
+    fn new(was: &Arc<Directory>, audience: Audience) -> Self {
+        Self { was: Arc::clone(was), inode: was.inode, audience: Arc::new(audience) }
+    }
 }
 
 pub(super) async fn compare(
@@ -54,7 +71,7 @@ pub(super) async fn compare(
         }
         Place::Home(root) => {
             comparison.plan.roots.push(root.inode);
-            comparison.pending.push((path, Arc::clone(&root), root));
+            comparison.pending.push((path, Parent::new(&root, now.audience(&root.vault)), root));
         }
         Place::Name(located) => {
             let (was_in, was) = (Arc::clone(&located.parent), located.live(&path)?);
@@ -65,7 +82,9 @@ pub(super) async fn compare(
             let located = now.locate(&path, attrs_and_head()).await?;
             let current = located.current().cloned();
             comparison.plan.roots.extend([&was].into_iter().chain(&current).map(Found::inode));
-            comparison.name(path, (&was_in, located.parent.inode), Some(was), current)?;
+            let parent = Parent::new(&was_in, now.audience(&located.parent.vault));
+            let parent = Parent { inode: located.parent.inode, ..parent };
+            comparison.name(path, &parent, Some(was), current)?;
         }
     }
     loop {
@@ -88,11 +107,11 @@ impl Comparison<'_> {
     async fn directory(
         &mut self,
         path: &RemotePath,
-        was_in: &Arc<Directory>,
+        parent: &Parent,
         is_in: Arc<Directory>,
     ) -> Result<(), ClientError> {
         let listing = |directory| Listing::of(directory, attrs_and_head(), false, PAGE);
-        let mut then = Names::of(self.then, listing(Arc::clone(was_in)));
+        let mut then = Names::of(self.then, listing(Arc::clone(&parent.was)));
         let mut now = Names::of(self.now, listing(is_in));
         loop {
             let (earlier, later) = (then.tag().await?, now.tag().await?);
@@ -107,7 +126,7 @@ impl Comparison<'_> {
                     Ok(())
                 };
             };
-            self.name(join(path, &found.name)?, (was_in, was_in.inode), was, current)?;
+            self.name(join(path, &found.name)?, parent, was, current)?;
             if self.unlocated.len() >= IN_FLIGHT {
                 self.locate_missing().await?;
             }
@@ -123,20 +142,30 @@ impl Comparison<'_> {
     fn name(
         &mut self,
         path: RemotePath,
-        (was_in, parent): (&Arc<Directory>, InodeId),
+        parent: &Parent,
         then: Option<Found>,
         now: Option<Found>,
     ) -> Result<(), ClientError> {
         match (then, now) {
-            (Some(then), Some(now)) if then.inode() == now.inode() => self.inode(path, then, now),
+            (Some(then), Some(now)) if then.inode() == now.inode() => {
+                self.inode(path, then, now, &parent.audience)
+            }
             (then, now) => {
-                self.plan.extra.extend(now.map(|found| Extra { path: path.clone(), found }));
+                self.plan.extra.extend(now.clone().map(|found| Extra {
+                    path: path.clone(),
+                    found,
+                    has_newer: false,
+                }));
                 self.unlocated.extend(then.map(|then| Missing {
                     path,
-                    parent,
+                    parent: parent.inode,
                     then,
-                    was_in: Arc::clone(was_in),
+                    was_in: Arc::clone(&parent.was),
                     now_in: Vec::new(),
+                    displaced: now,
+                    around: Arc::clone(&parent.audience),
+                    widens: false,
+                    effects: Vec::new(),
                 }));
                 Ok(())
             }
@@ -144,7 +173,13 @@ impl Comparison<'_> {
     }
 
     /// Compares two states of one file or directory.
-    fn inode(&mut self, path: RemotePath, then: Found, now: Found) -> Result<(), ClientError> {
+    fn inode(
+        &mut self,
+        path: RemotePath,
+        then: Found,
+        now: Found,
+        around: &Audience,
+    ) -> Result<(), ClientError> {
         if now.is_closed() {
             return Ok(());
         }
@@ -153,7 +188,8 @@ impl Comparison<'_> {
             return self.tally.fail(&path, ClientError::Denied { what });
         }
         if let (Some(was), Some(is)) = (then.directory(), now.directory()) {
-            self.pending.push((path.clone(), Arc::clone(was), Arc::clone(is)));
+            let parent = Parent::new(was, self.now.audience_in(&now, around));
+            self.pending.push((path.clone(), parent, Arc::clone(is)));
         }
         let heads = then.head.as_ref().zip(now.head.as_ref());
         let payload = |found: &Found| found.attrs.as_ref().map(|attrs| attrs.leaf.payload);
@@ -173,6 +209,7 @@ impl Comparison<'_> {
             missing.iter().map(|item| session.metadata.current(&item.was_in, &item.then).boxed()),
         )
         .await;
+        let mut located = Vec::new();
         for (mut item, current) in missing.into_iter().zip(found) {
             let is_inside = |current: &Current| {
                 // A subdirectory may have taken the place of the directory itself.
@@ -182,7 +219,7 @@ impl Comparison<'_> {
                         .as_ref()
                         .is_none_or(|above| above.iter().any(|it| self.plan.roots.contains(it)))
             };
-            let Current { found, live_in, .. } = match current {
+            let current = match current {
                 Ok(current) if is_inside(&current) => current,
                 Ok(_) | Err(ClientError::Denied { .. }) => {
                     let what = "it was moved out of the directory and was left in its new location"
@@ -199,7 +236,8 @@ impl Comparison<'_> {
                     continue;
                 }
             };
-            item.now_in = live_in.unwrap_or_default();
+            item.now_in = current.live_in.clone().unwrap_or_default();
+            let found = &current.found;
             let changed = found
                 .attrs
                 .as_ref()
@@ -210,7 +248,25 @@ impl Comparison<'_> {
                 self.tally.leave_alone(&item.path, changed_meanwhile(&item.path));
                 continue;
             }
-            self.inode(item.path.clone(), item.then.clone(), found)?;
+            located.push((item, current));
+        }
+        let mut work = Vec::new();
+        for (item, current) in &located {
+            let displaced = item.displaced.as_ref();
+            work.push(session.link_effects(current, &item.path, &item.around, displaced).boxed());
+        }
+        let effects = join_all(work).await;
+        for ((mut item, current), effects) in located.into_iter().zip(effects) {
+            match effects {
+                Ok(effects) => item.effects = effects,
+                Err(error) => {
+                    self.tally.keep(&item);
+                    self.tally.fail(&item.path, error)?;
+                    continue;
+                }
+            }
+            item.widens = session.widens(&current.found, &item.around);
+            self.inode(item.path.clone(), item.then.clone(), current.found, &item.around)?;
             self.plan.missing.push(item);
         }
         Ok(())

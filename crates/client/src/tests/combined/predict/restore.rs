@@ -6,7 +6,7 @@ use coffer_model::object::Role;
 
 use super::{Change, Expect, require};
 use crate::tests::combined::history::namesakes;
-use crate::tests::combined::model::{Id, Name, Place, State};
+use crate::tests::combined::model::{Id, Name, PUBLIC, Place, State};
 
 impl Change<'_> {
     pub(super) fn undelete(&mut self, path: &[Name]) -> Option<Expect> {
@@ -31,7 +31,7 @@ impl Change<'_> {
         if !is_visible && holders.len() > 1 {
             return Some(Expect::Unspecified);
         }
-        self.restore(id, then, path, is_visible)
+        self.restore(id, then, (path, path), is_visible)
     }
 
     pub(super) fn untrash(
@@ -51,7 +51,7 @@ impl Change<'_> {
         if rows.next().is_some() || path[0] != to[0] {
             return Some(Expect::Unspecified);
         }
-        self.restore(id, now, to, history.must_list_in_trash(self.user, root.1, id))
+        self.restore(id, now, (path, to), history.must_list_in_trash(self.user, root.1, id))
     }
 
     /// Restores an item with the content it had `then` (S15 to S17).
@@ -59,15 +59,28 @@ impl Change<'_> {
         &mut self,
         id: Id,
         then: &State,
-        to: &[Name],
+        (path, to): (&[Name], &[Name]),
         is_visible: bool,
     ) -> Option<Expect> {
         let now = self.history.now();
         self.create_parents(to)?;
         let has_new_parents = self.state.items.len() > now.items.len();
+        let mut may_widen = true;
+        if path[..path.len() - 1] == to[..to.len() - 1] {
+            // New parents are restricted where their originals are, from the top down.
+            let new = now.items.len()..self.state.items.len();
+            let originals: Vec<Id> = then.ancestry(id).skip(1).take(new.len() + 1).collect();
+            let existing = now.resolve(self.user, &to[..to.len() - 1 - new.len()]).item();
+            may_widen = !then.is_folder(id) && existing == originals.last().copied();
+            for (index, (new, original)) in new.zip(originals.iter().rev().skip(1)).enumerate() {
+                let depth = to.len() - (self.state.items.len() - now.items.len()) + index;
+                may_widen &= self.restrict_like(*original, new, &to[..depth])
+                    == now.excludes_others(*original);
+            }
+        }
         let version = then.items[id].versions.len().saturating_sub(1);
         let allowed = self
-            .put_back(id, then, to)
+            .put_back(id, then, to, may_widen)
             .filter(|_| self.history.may_see_version(self.user, id, version));
         match allowed {
             Some(expect) if is_visible => Some(expect),
@@ -78,28 +91,46 @@ impl Change<'_> {
         }
     }
 
-    fn put_back(&mut self, id: Id, then: &State, to: &[Name]) -> Option<Expect> {
+    fn put_back(&mut self, id: Id, then: &State, to: &[Name], may_widen: bool) -> Option<Expect> {
         let (now, user) = (self.history.now(), self.user);
         let is_current = then.items[id].versions.len() == now.items[id].versions.len();
         if now.resolve(user, to).item() == Some(id) {
             if is_current {
                 return Some(Expect::Either);
             }
-        } else if now.is_live(id) {
-            // A file that lives elsewhere is copied.
-            self.put(to, then.content(id)?)?;
-            return Some(Expect::Success);
         } else {
-            let (parent, name) = self.slot(to)?;
+            let (before, is_pinned) = (self.state.clone(), self.is_pinned(id));
+            let mut is_copied = now.is_live(id);
+            if !is_copied {
+                let (parent, name) = self.slot(to)?;
+                self.state.link(id, parent, name);
+                let widens = self.widens(id, id);
+                require(may_widen || !widens)?;
+                is_copied = widens && !is_current;
+            }
+            // A file that lives elsewhere is copied, and so is one whose later versions must stay hidden.
+            if is_copied {
+                self.state = before;
+                let content = Some(then.content(id)?.to_vec().into());
+                let copy = self.place_copy(id, content, to, self.state.resolve(user, to))?;
+                require(may_widen || !self.widens(id, copy))?;
+                return Some(Expect::Success);
+            }
             require(now.can(user, Role::Writer, now.items[id].parent?))?;
-            require(now.items[id].removed.is_some() || !self.is_pinned(id))?;
-            self.state.link(id, parent, name);
+            require(now.items[id].removed.is_some() || !is_pinned)?;
         }
         if !is_current {
             require(self.state.can(user, Role::Writer, id))?;
             self.state.write(id, Rc::clone(then.content(id)?));
         }
         Some(Expect::Success)
+    }
+
+    /// Whether `placed` has readers that `original` did not have before the step.
+    fn widens(&self, original: Id, placed: Id) -> bool {
+        let before = self.history.now().audience(original);
+        let is_new = |name: &Name| *name != self.user && !before.contains(name);
+        !before.contains(PUBLIC) && self.state.audience(placed).iter().any(is_new)
     }
 
     /// `restore --at` (S53).
@@ -142,7 +173,15 @@ impl Change<'_> {
                     || !self.is_pinned(*id)
                         && now.can(user, Role::Writer, now.items[*id].parent.unwrap()))
         };
+        // An item stays in a removed restricted folder if it was changed there.
+        let may_stay = |id: &Id| {
+            let is_lost = |above| {
+                !now.is_live(above) && now.excludes_others(above) && !wanted.contains(&above)
+            };
+            now.ancestry(*id).skip(1).any(is_lost)
+        };
         if !touched.iter().all(is_free)
+            || wanted.iter().any(may_stay)
             || !wanted.iter().all(|id| history.must_find(user, root, *id, then))
         {
             return Some(Expect::Unspecified);

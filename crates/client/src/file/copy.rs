@@ -1,0 +1,423 @@
+//! Copying files and trees. Content is read and encrypted again, because every file has its own keys. A dry run takes the same
+//! walk and writes nothing.
+
+use std::sync::Arc;
+
+use coffer_model::id::InodeId;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+use futures_util::future::{FutureExt, try_join_all};
+
+use crate::file::input::Source;
+use crate::file::reader::{Content, FileReader};
+use crate::file::upload::listed;
+use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
+use crate::metadata::verify::{Listing, Vault};
+use crate::namespace::effects::{Audience, Effects, is_restricted, record_access, record_path};
+use crate::namespace::names::{check_etag, new_directory_attributes};
+use crate::namespace::placement::Site;
+use crate::namespace::resolve::all_of_a_small_file;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::options::{Guards, PutOptions};
+use crate::types::progress::{Progress, Silent};
+
+/// Names that are listed at a time. The small files among them are copied together.
+const PAGE: u32 = 64;
+/// Larger files are copied one by one, so that no copy waits for transfer buffers that another one holds.
+const SMALL_BYTES_MAX: u64 = 128 << 10;
+
+/// How an item is copied.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use]
+pub struct CopyOptions {
+    /// Whether a directory is copied with everything in it.
+    pub recursive: bool,
+    /// What the source and the destination must be.
+    pub guards: Guards,
+    /// Whether the effects are only reported.
+    pub dry_run: bool,
+}
+
+/// A copy in progress.
+struct Copying<'a> {
+    /// The session that reads the source, which stays as it was at the start.
+    snapshot: Session,
+    options: &'a CopyOptions,
+    restrictions: Restrictions,
+    progress: &'a dyn Progress,
+    effects: Effects,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Restrictions {
+    Keep,
+    Drop,
+}
+
+/// A directory that receives copies, or a file that receives content.
+#[derive(Clone)]
+struct Receiver {
+    /// The session within the directory.
+    session: Session,
+    site: Site,
+    is_new: bool,
+    /// Whose gain is already reported, here or above.
+    reported: Audience,
+}
+
+/// A directory whose entries are still to be copied.
+struct Pending {
+    from: RemotePath,
+    source: Arc<Directory>,
+    to: RemotePath,
+    receiver: Receiver,
+}
+
+impl Session {
+    /// Copies a file or symlink, or with `recursive` a directory and everything in it, to the name `to`. Modes and times are
+    /// kept. If the user cannot open a part of the source, the rest is copied and the result is [`ClientError::Denied`].
+    pub async fn copy(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        recursive: bool,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        self.copy_if(from, to, recursive, &Guards::none(), progress).await
+    }
+
+    /// As [`Self::copy`], only if both names are as they were seen.
+    pub async fn copy_if(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        recursive: bool,
+        guards: &Guards,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        let options = CopyOptions { recursive, guards: guards.clone(), dry_run: false };
+        self.copy_with(from, to, &options, progress).await?.require_complete()
+    }
+
+    /// As [`Self::copy`], and returns the effects, which also list what was skipped. A new copy of a restricted item is
+    /// restricted to the user, if the user is an admin at the destination.
+    pub async fn copy_with(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        options: &CopyOptions,
+        progress: &dyn Progress,
+    ) -> Result<Effects, ClientError> {
+        Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
+    }
+
+    /// Copies a tree that the user has chosen to disclose as a whole.
+    pub(crate) async fn copy_unrestricted(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        let options = CopyOptions { recursive: true, guards: Guards::none(), dry_run: false };
+        let copied = Box::pin(self.copy_item(from, to, &options, Restrictions::Drop, progress));
+        copied.await?.require_complete()
+    }
+
+    /// Copies one file, with other attributes than its own.
+    pub(crate) async fn copy_as(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        options: &PutOptions,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        let (found, content) = self.content(from, None).await?;
+        self.copy_content(&found, content, to, options, progress).await
+    }
+
+    pub(crate) async fn copy_content(
+        &self,
+        found: &Found,
+        content: Content,
+        to: &RemotePath,
+        options: &PutOptions,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        let length = content.length;
+        let source = Source::remote(FileReader::new(self, content, 0, length));
+        self.put_source(found.kind(), source, to, options, false, progress).await.map(drop)
+    }
+
+    /// Copies content to a new restricted file. Only an existing file can be restricted, so its first version is empty.
+    pub(crate) async fn copy_content_restricted(
+        &self,
+        found: &Found,
+        content: Content,
+        to: &RemotePath,
+        options: &PutOptions,
+        progress: &dyn Progress,
+    ) -> Result<(), ClientError> {
+        let (empty, new) = (Source::Memory([].into()), PutOptions::standard());
+        let new = PutOptions { if_version: Some(0), ..new };
+        let etag = self.put_source(found.kind(), empty, to, &new, false, &Silent).await?.etag;
+        let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
+        let copied = async {
+            self.restrict(to).await?;
+            self.copy_content(found, content, to, &options, progress).await
+        };
+        let copied = Box::pin(copied).await;
+        if let (Err(_), Some(etag)) = (&copied, etag) {
+            // The first error is the one to report.
+            let _ = self.remove_if(to, false, &etag).await;
+        }
+        copied
+    }
+
+    async fn copy_item(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        options: &CopyOptions,
+        restrictions: Restrictions,
+        progress: &dyn Progress,
+    ) -> Result<Effects, ClientError> {
+        let snapshot = self.without_base().snapshot(from).await?;
+        let stat = snapshot.stat(from).await?;
+        let Guards { source: source_etag, target: target_etag } = &options.guards;
+        if source_etag.is_some() && *source_etag != stat.etag {
+            return Err(ClientError::Conflict { what: from.to_string() });
+        }
+        let is_directory = stat.kind == Kind::Directory;
+        if is_directory && !options.recursive {
+            return Err(ClientError::IsADirectory { what: from.to_string() });
+        }
+        if is_directory && from.contains(&self.real_path(to)?) {
+            return Err(ClientError::IntoItself { what: from.to_string() });
+        }
+        let destination = self.destination(to).await?;
+        if destination.is_root && (!is_directory || target_etag.is_some()) {
+            return Err(ClientError::IsADirectory { what: to.to_string() });
+        }
+        let current = destination.current.as_ref();
+        check_etag(target_etag.as_deref(), current, to)?;
+        if options.dry_run && current.is_none_or(|found| found.kind() != Kind::Directory) {
+            self.check_writable(destination.vault(), to)?;
+        }
+        let mut receiver = Receiver {
+            session: destination.session.clone(),
+            site: self.site(&destination.directory.vault),
+            is_new: false,
+            reported: Audience::default(),
+        };
+        let effects = Effects::default();
+        let mut copying = Copying { snapshot, options, restrictions, progress, effects };
+        if is_directory {
+            let source = copying.snapshot.directory(from).await?;
+            for path in destination.missing.iter().filter(|_| !options.dry_run) {
+                let attributes = new_directory_attributes();
+                receiver.session =
+                    receiver.session.enter_new_directory(path, attributes, false).await?;
+            }
+            let existing = match current {
+                None if destination.is_root => Some(&destination.directory),
+                current => current.map(|found| directory_of(found, to)).transpose()?,
+            };
+            let attributes = (stat.mode, stat.mtime_ns);
+            let receiver = copying.enter(&source, attributes, to, existing, &receiver).await?;
+            copying.tree(Pending { from: from.clone(), source, to: to.clone(), receiver }).await?;
+        } else {
+            if let Some(parent) = destination.missing.first() {
+                return Err(ClientError::not_found(parent));
+            }
+            let found = copying.snapshot.locate(from, attrs_and_head()).await?.live(from)?;
+            let restricts = copying.place_file(&found, to, current, &receiver).await?;
+            copying.file(from, to, &receiver.session, target_etag.clone(), restricts).await?;
+        }
+        self.save_marks_if_due().await?;
+        Ok(copying.effects)
+    }
+}
+
+impl Copying<'_> {
+    async fn tree(&mut self, root: Pending) -> Result<(), ClientError> {
+        let mut pending = vec![root];
+        while let Some(directory) = pending.pop() {
+            let source = Arc::clone(&directory.source);
+            let mut listing = Listing::of(source, attrs_and_head(), false, PAGE);
+            while let Some(page) = listing.next_page_of_any(&self.snapshot.metadata).await? {
+                pending.extend(self.page(&directory, &page).await?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Copies some entries of a directory, and returns the subdirectories among them.
+    async fn page(
+        &mut self,
+        parent: &Pending,
+        page: &[Found],
+    ) -> Result<Vec<Pending>, ClientError> {
+        let Receiver { session, is_new, .. } = &parent.receiver;
+        let look_up = |found: &Found| {
+            let to = join(&parent.to, &found.name);
+            async move {
+                let to = to?;
+                if *is_new {
+                    return Ok((to, None));
+                }
+                let current = session.locate(&to, attrs_and_head()).await?.current().cloned();
+                Ok::<_, ClientError>((to, current))
+            }
+        };
+        let targets = try_join_all(Vec::from_iter(page.iter().map(look_up))).await?;
+        let (mut directories, mut small) = (Vec::new(), Vec::new());
+        for (found, (to, current)) in page.iter().zip(targets) {
+            let from = join(&parent.from, &found.name)?;
+            if found.is_closed() {
+                record_path(&mut self.effects.skipped, &from);
+                continue;
+            }
+            let stat = self.snapshot.metadata.describe(found)?;
+            if let Some(source) = found.directory().cloned() {
+                let existing = current.as_ref().map(|it| directory_of(it, &to)).transpose()?;
+                let attributes = (stat.mode, stat.mtime_ns);
+                let receiver =
+                    self.enter(&source, attributes, &to, existing, &parent.receiver).await?;
+                directories.push(Pending { from, source, to, receiver });
+                continue;
+            }
+            let restricts = self.place_file(found, &to, current.as_ref(), &parent.receiver).await?;
+            if restricts || stat.length > SMALL_BYTES_MAX {
+                self.file(&from, &to, session, None, restricts).await?;
+            } else {
+                small.push((from, to));
+            }
+        }
+        let mut copies = Vec::new();
+        for (from, to) in &small {
+            copies.push(self.file(from, to, session, None, false).boxed());
+        }
+        try_join_all(copies).await?;
+        Ok(directories)
+    }
+
+    /// Decides who can read the copy of an item and records that. Returns whether the copy is to be restricted.
+    async fn place(
+        &mut self,
+        (inode, vault): (InodeId, &Vault),
+        to: &RemotePath,
+        existing: Option<&Vault>,
+        parent: &Receiver,
+    ) -> Result<(Receiver, bool), ClientError> {
+        let session = parent.session.clone();
+        let is_restricted = self.restrictions == Restrictions::Keep && is_restricted(inode, vault);
+        let (site, restricts) = match existing {
+            Some(existing) => (session.site(existing), false),
+            None => parent.site.of_new(is_restricted),
+        };
+        if restricts {
+            record_path(&mut self.effects.restricted, to);
+        }
+        let gained = site.audience.beyond(&session.audience(vault));
+        // The effect on a directory stands for its contents, except for restricted ones.
+        if (is_restricted || !gained.beyond(&parent.reported).is_empty())
+            && let Some(effect) = session.effect(to, &Audience::default(), &gained).await?
+        {
+            record_access(&mut self.effects.access, effect);
+        }
+        let reported = parent.reported.with(&gained);
+        Ok((Receiver { session, site, is_new: existing.is_none(), reported }, restricts))
+    }
+
+    async fn place_file(
+        &mut self,
+        source: &Found,
+        to: &RemotePath,
+        current: Option<&Found>,
+        parent: &Receiver,
+    ) -> Result<bool, ClientError> {
+        source.secret.keys()?;
+        if let Some(current) = current {
+            if current.kind() == Kind::Directory {
+                return Err(ClientError::IsADirectory { what: to.to_string() });
+            }
+            current.secret.keys()?;
+        }
+        let existing = current.map(|found| &*found.vault);
+        Ok(self.place((source.inode(), &source.vault), to, existing, parent).await?.1)
+    }
+
+    /// Finds or creates the copy of a directory.
+    async fn enter(
+        &mut self,
+        source: &Directory,
+        attributes: (u32, i64),
+        to: &RemotePath,
+        existing: Option<&Arc<Directory>>,
+        parent: &Receiver,
+    ) -> Result<Receiver, ClientError> {
+        let vault = existing.map(|directory| &*directory.vault);
+        let (receiver, restricts) =
+            self.place((source.inode, &source.vault), to, vault, parent).await?;
+        let session = match existing {
+            Some(directory) => parent.session.within_directory(to, directory),
+            None if self.options.dry_run => return Ok(receiver),
+            None => parent.session.enter_new_directory(to, attributes, restricts).await?,
+        };
+        Ok(Receiver { session, ..receiver })
+    }
+
+    async fn file(
+        &self,
+        from: &RemotePath,
+        to: &RemotePath,
+        session: &Session,
+        if_etag: Option<String>,
+        restricts: bool,
+    ) -> Result<(), ClientError> {
+        if self.options.dry_run {
+            return Ok(());
+        }
+        let found = self.snapshot.locate(from, all_of_a_small_file()).await?.live(from)?;
+        let content = Content::current(session, &found, &from.to_string())?;
+        let cluster = &session.connection().cluster;
+        let open = |attrs| open_attributes(cluster, found.inode(), found.secret.keys()?, attrs);
+        let attrs = found.attrs.as_ref().map(open).transpose()?;
+        let options = PutOptions {
+            class: Some(content.head.class),
+            mode: attrs.as_ref().map(|attrs| attrs.mode.bits()),
+            xattrs: attrs.map(|attrs| listed(&attrs.xattrs)),
+            mtime_ns: Some(content.mtime_ns),
+            if_etag,
+            ..PutOptions::standard()
+        };
+        if restricts {
+            session.copy_content_restricted(&found, content, to, &options, self.progress).await
+        } else {
+            session.copy_content(&found, content, to, &options, self.progress).await
+        }
+    }
+}
+
+impl Effects {
+    /// Fails if a part of the source was skipped.
+    pub fn require_complete(&self) -> Result<(), ClientError> {
+        match self.skipped.first() {
+            Some(path) => {
+                Err(ClientError::Denied { what: format!("{path} is not shared with you") })
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+fn directory_of<'a>(
+    found: &'a Found,
+    path: &RemotePath,
+) -> Result<&'a Arc<Directory>, ClientError> {
+    if found.is_closed() {
+        return Err(ClientError::Denied { what: format!("{path} is not shared with you") });
+    }
+    found.directory().ok_or_else(|| ClientError::NotADirectory { what: path.to_string() })
+}

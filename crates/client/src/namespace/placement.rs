@@ -1,0 +1,135 @@
+//! The rule for everything that is copied or re-created. Its destination is resolved once and kept by inode. A new item whose
+//! original is restricted is restricted before its content arrives, provided that the user may restrict it.
+
+use std::sync::Arc;
+
+use coffer_model::name::RemotePath;
+use coffer_model::object::Role;
+
+use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
+use crate::metadata::verify::Vault;
+use crate::namespace::acl::sharing::AccessChange;
+use crate::namespace::effects::Audience;
+use crate::namespace::resolve::Place;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Who can read what is created in a directory, which need not exist yet.
+#[derive(Clone)]
+pub(crate) struct Site {
+    pub(crate) audience: Audience,
+    /// Who can read a restricted item there; none if the user may not restrict one.
+    restricted: Option<Audience>,
+}
+
+impl Site {
+    /// The site inside a new item, and whether that item is to be restricted.
+    pub(crate) fn of_new(&self, is_original_restricted: bool) -> (Self, bool) {
+        match self.restricted.clone().filter(|_| is_original_restricted) {
+            Some(audience) => (Self { audience, ..self.clone() }, true),
+            None => (self.clone(), false),
+        }
+    }
+}
+
+/// A path that is to be written, as it was found.
+pub(crate) struct Destination {
+    /// The session whose base is `directory`.
+    pub(crate) session: Session,
+    /// The deepest existing directory above the path; for the root of a home or share, that root.
+    pub(crate) directory: Arc<Directory>,
+    /// The directories in between, outermost first.
+    pub(crate) missing: Vec<RemotePath>,
+    /// What the path leads to, unless it is such a root.
+    pub(crate) current: Option<Found>,
+    pub(crate) is_root: bool,
+}
+
+impl Destination {
+    /// The vault that a write to the path goes to.
+    pub(crate) fn vault(&self) -> &Arc<Vault> {
+        self.current.as_ref().map_or(&self.directory.vault, |found| &found.vault)
+    }
+}
+
+impl Session {
+    /// The same session [within](Self::within) the deepest existing directory above `path`, so that a dry run and the
+    /// operation that follows it have one destination.
+    pub async fn pin(&self, path: &RemotePath) -> Result<Self, ClientError> {
+        Ok(self.destination(path).await?.session)
+    }
+
+    pub(crate) async fn destination(&self, path: &RemotePath) -> Result<Destination, ClientError> {
+        let (mut at, mut missing) = (path.clone(), Vec::new());
+        let (directory, current, base) = loop {
+            let parent = at.split().map(|(parent, _)| parent);
+            match (self.place(&at, attrs_and_head()).await, parent) {
+                (Err(ClientError::NotFound { .. }), Some(parent))
+                    if self.base_of(&at).is_none_or(|base| !parent.contains(&base.path)) =>
+                {
+                    missing.insert(0, parent.clone());
+                    at = parent;
+                }
+                (Err(error), _) => return Err(error),
+                (Ok(Place::Name(located)), Some(parent)) => {
+                    let current = located.current().filter(|_| missing.is_empty()).cloned();
+                    break (located.parent, current, parent);
+                }
+                (Ok(_), _) => break (self.directory(&at).await?, None, at),
+            }
+        };
+        let is_root = base == *path;
+        let session = match self.base_of(path) {
+            // A file that is shared by itself has no directory that the user could follow.
+            _ if directory.is_out_of_reach() => self.clone(),
+            Some(own) if own.path == *path => self.clone(),
+            _ => self.within_directory(&base, &directory),
+        };
+        Ok(Destination { session, directory, missing, current, is_root })
+    }
+
+    pub(crate) fn site(&self, vault: &Vault) -> Site {
+        let may_restrict = self.connection().role_in(vault) >= Some(Role::Admin);
+        let restricted = may_restrict.then(|| self.restricted_audience(vault));
+        Site { audience: self.audience(vault), restricted }
+    }
+
+    /// Rejects a dry run whose operation the servers would reject for the user's role.
+    pub(crate) fn check_writable(
+        &self,
+        vault: &Vault,
+        path: &RemotePath,
+    ) -> Result<(), ClientError> {
+        if vault.counting().any(|vault| self.may_write(vault)) {
+            return Ok(());
+        }
+        Err(ClientError::Denied { what: path.to_string() })
+    }
+
+    /// Creates a directory, or uses one that was created meanwhile, and returns the session within it.
+    pub(crate) async fn enter_new_directory(
+        &self,
+        path: &RemotePath,
+        attributes: (u32, i64),
+        restricts: bool,
+    ) -> Result<Self, ClientError> {
+        let located = self.locate_to_link(path, nothing()).await?;
+        let directory = self.make_directory(located, path, !restricts, attributes).await?;
+        if directory.vault.inode() == directory.inode {
+            // It has an access list that the caller has not taken into account.
+            return Err(ClientError::Conflict { what: path.to_string() });
+        }
+        let inside = self.within_directory(path, &directory);
+        if restricts && let Err(error) = inside.restrict(path).await {
+            // The first error is the one to report.
+            let _ = inside.rmdir(path).await;
+            return Err(error);
+        }
+        Ok(inside)
+    }
+
+    /// Restricts a new item to the user.
+    pub(crate) async fn restrict(&self, path: &RemotePath) -> Result<(), ClientError> {
+        self.change_access(path, &AccessChange::Restrict(true)).await.map(drop)
+    }
+}

@@ -1,0 +1,109 @@
+//! Resolving a path through the session's base directory. The directory is looked for where it was last found, and traced by
+//! its inode if something else is there.
+
+use std::sync::Arc;
+
+use coffer_model::name::RemotePath;
+use coffer_proto::v1 as pb;
+
+use super::Place;
+use crate::metadata::inode::{Directory, Found, Keys, Located, Secret, nothing};
+use crate::session::Session;
+use crate::session::base::{Base, rebased};
+use crate::types::error::ClientError;
+
+/// How often one lookup follows a directory that keeps moving.
+const FOLLOW_ATTEMPTS: u32 = 8;
+
+impl Session {
+    pub(super) async fn place_within(
+        &self,
+        base: &Base,
+        path: &RemotePath,
+        want: pb::Want,
+    ) -> Result<Place, ClientError> {
+        let depth = path.names().len() - base.path.names().len();
+        // An entry of the base directory itself takes one query.
+        if depth == 1
+            && let Some(Place::Name(located)) = self.probe(&self.real_path(path)?, want).await?
+            && self.is_base(base, &located.parent)
+        {
+            return Ok(Place::Name(located));
+        }
+        for _ in 0..FOLLOW_ATTEMPTS {
+            let at = base.current();
+            let place = self.probe(&at, if depth == 0 { want } else { nothing() }).await?;
+            let directory = match &place {
+                Some(Place::Home(root)) => Some(root),
+                Some(Place::Name(located)) => located.current().and_then(Found::directory),
+                _ => None,
+            };
+            let directory = directory.filter(|it| self.is_base(base, it)).cloned();
+            match (place.zip(directory), path.names().last()) {
+                (Some((_, directory)), Some(name)) if depth > 0 => {
+                    let (done, real) = (at.names().len(), rebased(path, &base.path, at)?);
+                    match self.walk(directory, &real, done, want).await {
+                        // Its key was rotated after it was opened.
+                        Err(ClientError::Conflict { .. }) => self.metadata.forget_shares(),
+                        walked => {
+                            let ((parent, found), name) = (walked?, name.clone());
+                            return Ok(Place::Name(Box::new(Located { parent, name, found })));
+                        }
+                    }
+                }
+                (Some((place, _)), _) => return Ok(place),
+                // Only the present can be traced.
+                (None, _) if self.metadata.is_past() => {
+                    return self.place_by_path(path, want).await;
+                }
+                (None, _) => base.moved_to(self.trace_base(base).await?),
+            }
+        }
+        self.place_by_path(&base.current(), nothing()).await?;
+        Err(ClientError::Conflict { what: base.path.to_string() })
+    }
+
+    /// What a path leads to; none if the way there is gone.
+    async fn probe(&self, path: &RemotePath, want: pb::Want) -> Result<Option<Place>, ClientError> {
+        match self.place_by_path(path, want).await {
+            Err(
+                ClientError::NotFound { .. }
+                | ClientError::NotADirectory { .. }
+                | ClientError::Denied { .. },
+            ) => Ok(None),
+            place => place.map(Some),
+        }
+    }
+
+    /// Any writer can sign an entry with any inode ID, so known keys must match too.
+    fn is_base(&self, base: &Base, directory: &Arc<Directory>) -> bool {
+        let has_keys_of = |known: &Arc<Directory>| {
+            let (secret, cluster) =
+                (Secret::Directory(Arc::clone(directory)), &self.connection().cluster);
+            secret.continues(Keys::Directory(known), cluster, base.inode)
+        };
+        directory.inode == base.inode
+            && (self.metadata.is_past() || base.known.as_ref().is_none_or(has_keys_of))
+    }
+
+    /// The current path of the base directory.
+    async fn trace_base(&self, base: &Base) -> Result<RemotePath, ClientError> {
+        let gone = || ClientError::not_found(&base.path);
+        self.metadata.forget_shares();
+        let traced = match self.metadata.trace(base.inode).await {
+            Err(ClientError::NotFound { .. } | ClientError::OtherRelease) => return Err(gone()),
+            Err(ClientError::Denied { .. }) => {
+                return Err(ClientError::Denied { what: base.path.to_string() });
+            }
+            traced => traced?,
+        };
+        // Nothing moves between homes.
+        if !traced.is_live || traced.path.home() != base.path.home() {
+            return Err(gone());
+        }
+        match traced.secret.keys()? {
+            Keys::Directory(_) => Ok(traced.path),
+            _ => Err(ClientError::NotADirectory { what: base.path.to_string() }),
+        }
+    }
+}

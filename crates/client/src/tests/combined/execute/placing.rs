@@ -1,0 +1,137 @@
+//! The calls that can change who reads an item. Each follows its dry run, which must write nothing and predict its effects.
+
+use std::fmt::Debug;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::Poll;
+
+use coffer_model::name::RemotePath;
+
+use super::{Cluster, remote, worst};
+use crate::session::base::rebased;
+use crate::tests::combined::model::{Name, join};
+use crate::tests::combined::operations::Meanwhile;
+use crate::{
+    AccessEffect, ClientError, CopyOptions, Effects, Guards, Moment, Restored, Session, SetBack,
+    SetBackMode, Silent, Which,
+};
+
+impl Cluster {
+    pub(super) async fn rename(
+        &mut self,
+        session: &Session,
+        from: &RemotePath,
+        to: &RemotePath,
+    ) -> Result<(), ClientError> {
+        let planned = self.dry_run(session.preview_rename(from, to, &Guards::none())).await;
+        let planned = planned.map(|effects| self.announce(effects).access);
+        agree(planned, session.rename(from, to).await?)
+    }
+
+    pub(super) async fn restore(
+        &mut self,
+        session: &Session,
+        (path, which): (&RemotePath, Which),
+        to: &RemotePath,
+        if_etag: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let planned = self.dry_run(session.preview_restore(path, which, to, if_etag)).await;
+        let planned = planned.map(|effects| self.announce(effects));
+        let Restored { access, restricted, removed, .. } =
+            session.restore_if(path, which, to, if_etag).await?;
+        agree(planned, Effects { access, restricted, removed, skipped: Vec::new() })
+    }
+
+    pub(super) async fn roll_back(
+        &mut self,
+        session: &Session,
+        path: &RemotePath,
+        moment: Moment,
+    ) -> Result<(), ClientError> {
+        let run = |mode| session.restore_tree(path, moment, mode, Arc::new(Silent));
+        let planned = self.dry_run(run(SetBackMode::Preview)).await;
+        self.announced.extend(planned.iter().flat_map(|plan| plan.access.clone()));
+        let done = run(SetBackMode::Apply).await?;
+        let effects = |report: &SetBack| {
+            let (mut access, mut removed) = (report.access.clone(), report.removed.clone());
+            access.sort_by_key(|effect| format!("{effect:?}"));
+            removed.sort_by_key(RemotePath::exact);
+            (access, removed)
+        };
+        worst(done.failures.clone())?;
+        agree(planned.map(|plan| effects(&plan)), effects(&done))
+    }
+
+    pub(super) async fn copy(
+        &mut self,
+        session: &Session,
+        from: &[Name],
+        to: &[Name],
+        meanwhile: Option<Meanwhile>,
+    ) -> Result<(), ClientError> {
+        let (source, target, above) = (remote(from), remote(to), &to[..to.len() - 1]);
+        let options = |dry_run| CopyOptions { recursive: true, guards: Guards::none(), dry_run };
+        let (preview, apply) = (options(true), options(false));
+        let planned = self.dry_run(session.copy_with(&source, &target, &preview, &Silent)).await;
+        let planned = planned.map(|effects| self.announce(effects));
+        let mut copy = Box::pin(session.copy_with(&source, &target, &apply, &Silent));
+        let mut done = None;
+        if let Some(meanwhile) = meanwhile {
+            // The copy pauses once it has created its top directory.
+            while done.is_none() && session.stat(&target).await.is_err() {
+                done = self.until_next_write(copy.as_mut()).await;
+            }
+            match meanwhile {
+                _ if done.is_some() => {}
+                Meanwhile::Remove => session.remove(&remote(above), true).await?,
+                Meanwhile::Rename(name) => {
+                    let renamed = remote(&join(&above[..above.len() - 1], name));
+                    session.rename(&remote(above), &renamed).await?;
+                    for AccessEffect { path, .. } in &mut self.announced {
+                        *path = rebased(path, &remote(above), renamed.clone())?;
+                    }
+                }
+            }
+        }
+        let done = match done {
+            Some(done) => done?,
+            None => copy.await?,
+        };
+        agree(planned, done.clone())?;
+        done.require_complete()
+    }
+
+    /// Runs an operation until it ends or the servers have applied a write, whose answer it has not seen yet.
+    async fn until_next_write<T>(&self, mut work: Pin<&mut impl Future<Output = T>>) -> Option<T> {
+        let writes = self.servers.calls("submit");
+        poll_fn(|context| match self.servers.calls("submit") > writes {
+            true => Poll::Ready(None),
+            false => work.as_mut().poll(context).map(Some),
+        })
+        .await
+    }
+
+    async fn dry_run<T>(&self, preview: impl Future<Output = T>) -> T {
+        let writes = self.servers.calls("submit");
+        let planned = Box::pin(preview).await;
+        assert_eq!(self.servers.calls("submit"), writes, "a dry run has written");
+        planned
+    }
+
+    fn announce(&mut self, effects: Effects) -> Effects {
+        self.announced.extend(effects.access.clone());
+        effects
+    }
+}
+
+/// An operation that succeeds must have the effects of its dry run.
+fn agree<T: PartialEq + Debug>(
+    planned: Result<T, ClientError>,
+    done: T,
+) -> Result<(), ClientError> {
+    if planned.as_ref().is_ok_and(|planned| *planned == done) {
+        return Ok(());
+    }
+    Err(ClientError::tampered(format!("the dry run gave {planned:?}, and the operation {done:?}")))
+}

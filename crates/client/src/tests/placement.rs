@@ -1,0 +1,361 @@
+//! Copies, restores and rollbacks around a restricted folder. Bob reads `/ada/p`, but not `/ada/p/hr`.
+
+use bytes::Bytes;
+use coffer_model::object::Role;
+use futures_util::stream::{self, StreamExt};
+use tokio::sync::oneshot;
+
+use super::groups::{add, user};
+use super::sharing::{People, is_denied, names, write};
+use super::*;
+use crate::{
+    AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, SetBack, SetBackMode, Which,
+};
+
+struct Office {
+    people: People,
+    ada: Session,
+    bob: Session,
+}
+
+impl Office {
+    async fn new() -> Self {
+        let people = People::new().await;
+        let (ada, bob) = (people.world.session.clone(), people.join("bob").await);
+        ada.mkdir(&path("/ada/p/hr"), true).await.unwrap();
+        people.give(&ada, "/ada/p", "bob", Role::Reader).await;
+        restrict(&ada, "/ada/p/hr").await;
+        write(&ada, "/ada/p/hr/pay", b"secret").await.unwrap();
+        Self { people, ada, bob }
+    }
+
+    async fn rename(&self, from: &str, to: &str) {
+        self.ada.rename(&path(from), &path(to)).await.unwrap();
+    }
+
+    async fn remove(&self, at: &str) {
+        self.ada.remove(&path(at), true).await.unwrap();
+    }
+
+    async fn mkdir(&self, at: &str) {
+        self.ada.mkdir(&path(at), true).await.unwrap();
+    }
+
+    async fn revision(&self) -> u64 {
+        self.ada.as_of(Moment::Revision(u64::MAX)).await.unwrap().revision().unwrap()
+    }
+
+    async fn roll_back(&self, to: u64, mode: SetBackMode) -> SetBack {
+        let (root, moment) = (path("/ada/p"), Moment::Revision(to));
+        self.ada.restore_tree(&root, moment, mode, Arc::new(Silent)).await.unwrap()
+    }
+
+    /// The versions of a path that Bob can read, oldest first.
+    async fn bobs_versions(&self, of: &str) -> Vec<String> {
+        let mut versions = Vec::new();
+        for number in 1..8 {
+            let bytes = self.bob.read_range(&path(of), Some(number), 0, u64::MAX).await;
+            versions.extend(bytes.map(|bytes| String::from_utf8(bytes).unwrap()));
+        }
+        versions
+    }
+}
+
+async fn restrict(session: &Session, at: &str) {
+    session.change_access(&path(at), &AccessChange::Restrict(true)).await.unwrap();
+}
+
+/// Copies, after a dry run that must agree and create nothing.
+async fn copy(session: &Session, from: &str, to: &str) -> Effects {
+    let (from, to) = (path(from), path(to));
+    let run = async |dry_run| {
+        let options = CopyOptions { recursive: true, guards: Guards::none(), dry_run };
+        session.copy_with(&from, &to, &options, &Silent).await.unwrap()
+    };
+    let before = session.stat(&to).await.ok();
+    let planned = run(true).await;
+    assert_eq!(session.stat(&to).await.ok(), before);
+    assert_eq!(run(false).await, planned);
+    planned
+}
+
+fn gain(at: &str, who: &str) -> AccessEffect {
+    AccessEffect { path: path(at), lost: Vec::new(), gained: vec![user(who)] }
+}
+
+#[tokio::test]
+async fn a_base_directory_is_followed_and_never_created_again() {
+    let office = Office::new().await;
+    let Office { people, ada, .. } = &office;
+    let inode = ada.stat(&path("/ada/p/hr")).await.unwrap().inode.unwrap();
+    let inside = ada.within(&path("/ada/p/hr"), inode);
+    office.rename("/ada/p/hr", "/ada/p/people").await;
+    office.mkdir("/ada/p/hr").await;
+    // The next write rotates keys at the new path.
+    let cy = people.join("cy").await;
+    people.give(ada, "/ada/p/people", "cy", Role::Reader).await;
+    ada.mkdir(&path("/ada/p/people/a"), false).await.unwrap();
+    people.take(ada, "/ada/p/people", "cy").await;
+    inside.mkdir(&path("/ada/p/hr/a/b"), true).await.unwrap();
+    write(&inside, "/ada/p/hr/a/b/f", b"deep").await.unwrap();
+    write(&inside, "/ada/p/hr/g", b"flat").await.unwrap();
+    assert_eq!(read(ada, "/ada/p/people/a/b/f").await.unwrap(), b"deep");
+    assert_eq!(names(ada, "/ada/p/people").await, ["a", "g", "pay"]);
+    assert!(is_denied(&read(&cy, "/ada/p/people/g").await));
+
+    office.mkdir("/ada/tree").await;
+    office.remove("/ada/p/people").await;
+    for result in [
+        inside.mkdir(&path("/ada/p/hr"), true).await,
+        inside.mkdir(&path("/ada/p/hr/c/d"), true).await,
+        write(&inside, "/ada/p/hr/h", b"lost").await,
+        inside.copy(&path("/ada/tree"), &path("/ada/p/hr/c/d"), true, &Silent).await,
+    ] {
+        assert!(matches!(result, Err(ClientError::NotFound { .. })), "{result:?}");
+    }
+    assert!(names(ada, "/ada/p/hr").await.is_empty());
+}
+
+#[tokio::test]
+async fn an_upload_goes_to_no_successor_of_its_destination() {
+    for (restricted, to) in [("/ada/p/hr", "/ada/p/hr/new"), ("/ada/p/f", "/ada/p/f")] {
+        let office = Office::new().await;
+        let Office { people, ada, bob } = &office;
+        write(ada, "/ada/p/f", b"first").await.unwrap();
+        restrict(ada, "/ada/p/f").await;
+        let _cy = people.join("cy").await;
+        people.give(ada, restricted, "cy", Role::Reader).await;
+        let ((started, has_started), (resume, is_resumed)) =
+            (oneshot::channel(), oneshot::channel());
+        let pieces = stream::once(async {
+            started.send(()).unwrap();
+            is_resumed.await.unwrap();
+            Ok(Bytes::from_static(b"secret"))
+        });
+        let meanwhile = async {
+            has_started.await.unwrap();
+            if restricted == to {
+                office.remove(restricted).await;
+            } else {
+                office.rename(restricted, "/ada/p/people").await;
+                office.mkdir(restricted).await;
+                // This makes the upload resolve its path again.
+                people.take(ada, "/ada/p/people", "cy").await;
+            }
+            resume.send(()).unwrap();
+        };
+        let (target, options) = (path(to), PutOptions::standard());
+        let (put, ()) = tokio::join!(ada.put_pieces(pieces.boxed(), &target, &options), meanwhile);
+        assert!(read(bob, to).await.is_err(), "{to}");
+        assert_eq!(put.is_ok(), read(ada, "/ada/p/people/new").await.is_ok(), "{put:?}");
+        assert_eq!(put.is_ok(), restricted != to);
+    }
+}
+
+#[tokio::test]
+async fn a_copy_stays_restricted_or_names_who_gains() {
+    let office = Office::new().await;
+    let Office { people, ada, bob } = &office;
+    office.mkdir("/ada/p/d/inner").await;
+    for file in ["/ada/p/d/open", "/ada/p/d/own", "/ada/p/d/inner/f"] {
+        write(ada, file, b"content").await.unwrap();
+    }
+    restrict(ada, "/ada/p/d/own").await;
+    restrict(ada, "/ada/p/d/inner").await;
+
+    let mut effects = copy(ada, "/ada/p/d", "/ada/p/e").await;
+    effects.restricted.sort_by_key(RemotePath::exact);
+    let restricted = vec![path("/ada/p/e/inner"), path("/ada/p/e/own")];
+    assert_eq!(effects, Effects { restricted, ..Effects::default() });
+    assert_eq!(read(bob, "/ada/p/e/open").await.unwrap(), b"content");
+    for file in ["/ada/p/e/own", "/ada/p/e/inner/f"] {
+        assert_eq!(read(ada, file).await.unwrap(), b"content");
+        assert!(is_denied(&read(bob, file).await));
+    }
+
+    assert_eq!(copy(ada, "/ada/p/hr/pay", "/ada/p/pay").await.access, [gain("/ada/p/pay", "bob")]);
+    // An existing folder keeps its readers.
+    assert_eq!(copy(ada, "/ada/p/hr", "/ada/p/e").await.access, [gain("/ada/p/e", "bob")]);
+    // A writer cannot restrict.
+    let cy = people.join("cy").await;
+    people.give(ada, "/ada/p", "cy", Role::Writer).await;
+    people.give(ada, "/ada/p/hr", "cy", Role::Reader).await;
+    assert_eq!(copy(&cy, "/ada/p/hr", "/ada/p/hr2").await.access, [gain("/ada/p/hr2", "bob")]);
+
+    let mut skipped = copy(bob, "/ada/p/d", "/bob/d").await.skipped;
+    skipped.sort_by_key(RemotePath::exact);
+    assert_eq!(skipped, [path("/ada/p/d/inner"), path("/ada/p/d/own")]);
+    assert_eq!(names(bob, "/bob/d").await, ["open"]);
+
+    ada.create_group(&user("team"), None).await.unwrap();
+    add(ada, "team", "bob", true).await.unwrap();
+    assert_eq!(copy(ada, "/ada/p/hr", "/team/hr").await.restricted, [path("/team/hr")]);
+    assert!(is_denied(&read(bob, "/team/hr/pay").await));
+}
+
+#[tokio::test]
+async fn small_files_are_copied_in_few_revisions() {
+    let office = Office::new().await;
+    let options = PutOptions::standard();
+    let files = Vec::from_iter((0..100).map(|number| path(&format!("/ada/p/hr/{number}"))));
+    let puts = files.iter().map(|file| office.ada.put_bytes(b"x", file, &options));
+    futures_util::future::try_join_all(puts).await.unwrap();
+    let before = office.revision().await;
+    copy(&office.ada, "/ada/p/hr", "/ada/copy").await;
+    assert_eq!(names(&office.ada, "/ada/copy").await.len(), 101);
+    assert!(office.revision().await - before < 25);
+}
+
+#[tokio::test]
+async fn a_restore_chooses_no_folder_with_more_readers() {
+    let office = Office::new().await;
+    let Office { ada, bob, .. } = &office;
+    office.mkdir("/ada/p/hr/2026").await;
+    for file in ["/ada/p/hr/2026/bonus", "/ada/p/hr/staff"] {
+        write(ada, file, b"secret").await.unwrap();
+    }
+    office.remove("/ada/p/hr").await;
+    let restore = async |from: &str, to: &str| {
+        let (from, to) = (path(from), path(to));
+        let planned = ada.preview_restore(&from, Which::Last, &to, None).await;
+        let done = ada.restore_if(&from, Which::Last, &to, None).await;
+        assert_eq!(planned.is_ok(), done.is_ok());
+        done
+    };
+    let done = restore("/ada/p/hr/2026/bonus", "/ada/p/hr/2026/bonus").await.unwrap();
+    assert_eq!((done.restricted, done.access), (vec![path("/ada/p/hr")], vec![]));
+    restore("/ada/p/hr/staff", "/ada/p/hr/staff").await.unwrap();
+    assert!(is_denied(&bob.list(&path("/ada/p/hr"), false).await));
+
+    office.rename("/ada/p/hr", "/ada/p/people").await;
+    office.mkdir("/ada/p/hr").await;
+    let rejected = restore("/ada/p/hr/pay", "/ada/p/hr/pay").await;
+    assert!(matches!(rejected, Err(ClientError::InvalidArgument { field: "to", .. })));
+    assert!(names(bob, "/ada/p/hr").await.is_empty());
+    write(ada, "/ada/p/pay", b"in the way").await.unwrap();
+    let done = restore("/ada/p/hr/pay", "/ada/p/pay").await.unwrap();
+    assert_eq!(
+        (done.access, done.removed),
+        (vec![gain("/ada/p/pay", "bob")], vec![path("/ada/p/pay")])
+    );
+}
+
+#[tokio::test]
+async fn a_restore_reveals_no_later_version_and_keeps_a_files_restriction() {
+    let office = Office::new().await;
+    let Office { ada, bob, .. } = &office;
+    write(ada, "/ada/p/f", b"draft").await.unwrap();
+    office.rename("/ada/p/f", "/ada/p/hr/f").await;
+    write(ada, "/ada/p/hr/f", b"secret").await.unwrap();
+    office.remove("/ada/p/hr/f").await;
+    ada.undelete(&path("/ada/p/f")).await.unwrap();
+    assert_eq!(read(bob, "/ada/p/f").await.unwrap(), b"draft");
+    assert!(!office.bobs_versions("/ada/p/f").await.contains(&"secret".to_owned()));
+
+    write(ada, "/ada/p/own", b"secret").await.unwrap();
+    restrict(ada, "/ada/p/own").await;
+    office.rename("/ada/p/own", "/ada/p/renamed").await;
+    ada.undelete(&path("/ada/p/own")).await.unwrap();
+    assert_eq!(read(ada, "/ada/p/own").await.unwrap(), b"secret");
+    assert!(is_denied(&read(bob, "/ada/p/own").await));
+}
+
+/// Before each write of the rollback, a copy of the cluster's state is kept. Bob finds nothing secret in any of them.
+#[tokio::test]
+async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
+    for is_deleted in [false, true] {
+        let office = Office::new().await;
+        let Office { people, ada, bob } = &office;
+        office.mkdir("/ada/p/d").await;
+        for file in ["/ada/p/f", "/ada/p/d/f", "/ada/p/d/g"] {
+            write(ada, file, b"old").await.unwrap();
+        }
+        let then = office.revision().await;
+        office.rename("/ada/p/f", "/ada/p/hr/f").await;
+        office.rename("/ada/p/d", "/ada/p/hr/d").await;
+        office.rename("/ada/p/hr/pay", "/ada/p/hr/d/pay").await;
+        office.rename("/ada/p/hr/d/g", "/ada/p/hr/d/h").await;
+        for file in ["/ada/p/hr/f", "/ada/p/hr/d/f", "/ada/p/hr/d/h", "/ada/p/hr/d/new"] {
+            write(ada, file, b"secret").await.unwrap();
+        }
+        if is_deleted {
+            office.remove("/ada/p/hr").await;
+        }
+        let planned = office.roll_back(then, SetBackMode::Preview).await;
+        assert!(
+            ["/ada/p/f", "/ada/p/d"].iter().all(|at| planned.access.contains(&gain(at, "bob")))
+        );
+        assert_eq!(planned.removed, [path("/ada/p/d/new")]);
+
+        let cluster = &people.world.cluster;
+        let states = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let (kept, servers) = (Arc::clone(&states), Arc::clone(cluster));
+        *cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
+            kept.lock().unwrap().push(servers.snapshot());
+            None
+        }));
+        let done = office.roll_back(then, SetBackMode::Apply).await;
+        *cluster.on_submit.lock().unwrap() = None;
+        assert!(done.failures.is_empty(), "{:?}", done.failures);
+        assert_eq!(names(ada, "/ada/p/hr").await, ["pay"]);
+        assert_eq!(names(ada, "/ada/p/d").await, ["f", "g"]);
+
+        let mut states = std::mem::take(&mut *states.lock().unwrap());
+        states.push(cluster.snapshot());
+        for state in states {
+            cluster.restore(&state);
+            for name in ["f", "d/f", "d/g", "d/h", "d/new", "d/pay"] {
+                let versions = office.bobs_versions(&format!("/ada/p/{name}")).await;
+                assert!(versions.iter().all(|it| it == "old"), "{name}: {versions:?}");
+            }
+        }
+        assert_eq!(read(bob, "/ada/p/d/g").await.unwrap(), b"old");
+    }
+}
+
+/// In a group's home, no folder outside the restricted one is private enough to revert the file in.
+#[tokio::test]
+async fn a_rollback_leaves_what_it_cannot_revert_unseen() {
+    let office = Office::new().await;
+    let Office { ada, bob, .. } = &office;
+    ada.create_group(&user("team"), None).await.unwrap();
+    add(ada, "team", "bob", false).await.unwrap();
+    write(ada, "/team/f", b"old").await.unwrap();
+    let (home, then) = (path("/team"), Moment::Revision(office.revision().await));
+    let roll_back = || ada.restore_tree(&home, then, SetBackMode::Apply, Arc::new(Silent));
+    office.mkdir("/team/legal").await;
+    restrict(ada, "/team/legal").await;
+    office.rename("/team/f", "/team/legal/f").await;
+    write(ada, "/team/legal/f", b"secret").await.unwrap();
+    office.remove("/team/legal").await;
+    assert_eq!(roll_back().await.unwrap().failed, 1);
+    assert!(names(bob, "/team").await.is_empty());
+    ada.undelete(&path("/team/legal")).await.unwrap();
+    assert_eq!(roll_back().await.unwrap().failed, 0);
+    assert_eq!(office.bobs_versions("/team/f").await, ["old"]);
+}
+
+#[tokio::test]
+async fn undoing_a_rollback_keeps_later_work() {
+    let office = Office::new().await;
+    let Office { people, ada, bob } = &office;
+    people.give(ada, "/ada/p", "bob", Role::Writer).await;
+    office.mkdir("/ada/p/used/deep").await;
+    office.mkdir("/ada/p/unused").await;
+    let then = office.revision().await;
+    office.remove("/ada/p/used").await;
+    office.remove("/ada/p/unused").await;
+    write(ada, "/ada/p/later", b"later").await.unwrap();
+    let done = office.roll_back(then, SetBackMode::Apply).await;
+    assert_eq!(done.removed, [path("/ada/p/later")]);
+    write(bob, "/ada/p/new", b"new").await.unwrap();
+    write(bob, "/ada/p/used/deep/new", b"new").await.unwrap();
+
+    let after = done.revision_after;
+    for mode in [SetBackMode::PreviewUntil(after), SetBackMode::ApplyPreviewed(after)] {
+        let undo = office.roll_back(done.revision, mode).await;
+        assert_eq!((undo.removed, undo.failed), (vec![path("/ada/p/unused")], 1));
+    }
+    assert_eq!(names(ada, "/ada/p").await, ["hr", "later", "new", "used"]);
+    assert_eq!(read(ada, "/ada/p/used/deep/new").await.unwrap(), b"new");
+}
