@@ -1,5 +1,6 @@
 //! Features between users and their machines: presence, lending, publishing and messages.
 
+mod disclosure;
 pub(crate) mod lend;
 pub(crate) mod messages;
 pub(crate) mod presence;

@@ -15,6 +15,7 @@ use coffer_model::object::{Kind, Role};
 
 pub use self::search::Published;
 use self::update::{Pair, update};
+use super::disclosure::{Audience, NAMES_MAX, add};
 use crate::metadata::shares::PUBLIC;
 use crate::namespace::acl::sharing::AccessGrant;
 use crate::namespace::entries::{Entry, join, parse_path, tree_size};
@@ -32,8 +33,6 @@ const BYTES: &[u8] = b"user.coffer.bytes";
 const FILES: &[u8] = b"user.coffer.files";
 /// The inode a publication was copied from; its own inode if it was moved and is the only copy.
 const SOURCE: &[u8] = b"user.coffer.source";
-/// The most paths in each list of a preview.
-const NAMES_MAX: usize = 10_000;
 
 /// How an item is published.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,8 +50,21 @@ pub struct PublishOptions {
 pub struct PublishPreview {
     /// Paths that are public afterwards, including other publications.
     pub visible: BTreeSet<String>,
+    /// Paths that were not public before.
+    pub added: BTreeSet<String>,
+    /// Source paths whose content becomes public although they are restricted, or inside a restricted folder.
+    pub restricted: BTreeSet<String>,
     /// Published paths that are removed.
     pub removed: BTreeSet<String>,
+}
+
+impl PublishPreview {
+    fn add_visible(&mut self, path: &RemotePath, was_public: bool) {
+        add(&mut self.visible, path);
+        if !was_public {
+            add(&mut self.added, path);
+        }
+    }
 }
 
 /// A request to publish that passed every check.
@@ -62,6 +74,8 @@ struct Plan {
     source: Entry,
     previous: Option<Entry>,
     target: RemotePath,
+    /// Whether everybody can already read the directory `public`.
+    is_open: bool,
     preview: PublishPreview,
 }
 
@@ -72,15 +86,15 @@ impl Session {
         path: &RemotePath,
         options: &PublishOptions,
     ) -> Result<PublishPreview, ClientError> {
-        let Plan { target, mut preview, .. } = Plan::new(self, path, options).await?;
+        let Plan { target, is_open, mut preview, .. } = Plan::new(self, path, options).await?;
         let public = public_of(self.name())?;
-        add(&mut preview.visible, &public);
+        preview.add_visible(&public, is_open);
         let mut pending = Vec::from_iter(existing(self, &public).await?);
         while preview.visible.len() < NAMES_MAX
             && let Some(entry) = pending.pop()
         {
             if entry.path != target {
-                add(&mut preview.visible, &entry.path);
+                preview.add_visible(&entry.path, is_open);
                 pending.extend(entry.children(self, NAMES_MAX).await?);
             }
         }
@@ -96,7 +110,9 @@ impl Session {
     ) -> Result<RemotePath, ClientError> {
         let mut plan = Plan::new(self, path, options).await?;
         self.open_to_everybody(&public_of(self.name())?).await?;
-        let is_renamed = options.moves && plan.previous.is_none();
+        // A rename would keep the restrictions inside the item, or disclose the earlier versions from a restricted folder.
+        let is_renamed =
+            options.moves && plan.previous.is_none() && plan.preview.restricted.is_empty();
         if is_renamed {
             let guards = Guards { source: None, target: Some(String::new()) };
             self.rename_if(path, &plan.target, &guards).await?;
@@ -179,8 +195,15 @@ impl Plan {
         let (target, snapshot) = (join(&public, name)?, session.snapshot(path).await?);
         let (source, previous) =
             (Entry::at(&snapshot, path).await?, existing(session, &target).await?);
-        let mut plan =
-            Self { snapshot, source, previous, target, preview: PublishPreview::default() };
+        let is_open = match Audience::of(session, &public).await {
+            Err(ClientError::NotFound { .. }) => false,
+            audience => audience? == Audience::Everybody,
+        };
+        let mut preview = PublishPreview::default();
+        if Audience::of(&snapshot, path).await? == Audience::Restricted {
+            add(&mut preview.restricted, path);
+        }
+        let mut plan = Self { snapshot, source, previous, target, is_open, preview };
         plan.compare(session).await?;
         if !options.replace && !plan.is_update(session).await? {
             let what = format!("a different publication at {}", plan.target);
@@ -207,7 +230,10 @@ impl Plan {
                         what: format!("{} is not shared with you", source.path),
                     });
                 }
-                add(&mut self.preview.visible, &pair.target);
+                if source.stat.is_restricted {
+                    add(&mut self.preview.restricted, &source.path);
+                }
+                self.preview.add_visible(&pair.target, self.is_open && pair.published.is_some());
             }
             if pair.source.is_none() || pair.changes_kind() {
                 add(&mut self.preview.removed, &pair.target);
@@ -284,11 +310,5 @@ async fn existing(session: &Session, path: &RemotePath) -> Result<Option<Entry>,
     match Entry::at(session, path).await {
         Err(ClientError::NotFound { .. }) => Ok(None),
         entry => entry.map(Some),
-    }
-}
-
-fn add(paths: &mut BTreeSet<String>, path: &RemotePath) {
-    if paths.len() < NAMES_MAX {
-        paths.insert(path.to_string());
     }
 }

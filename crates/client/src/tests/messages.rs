@@ -6,6 +6,7 @@ use super::peers::texts;
 use super::sharing::{People, names, write};
 use super::*;
 use crate::namespace::acl::groups::GroupChange;
+use crate::namespace::acl::sharing::AccessChange;
 use crate::peer::messages::{Outgoing, Wanted};
 
 #[tokio::test]
@@ -102,4 +103,30 @@ async fn messages_arrive_after_a_revocation() {
     let local = bob.receive(&inbox.messages[3], people.world.dir.path(), Arc::new(Silent)).await;
     assert_eq!(fs::read(local.unwrap().join("f")).unwrap(), b"x");
     assert_eq!(eve.inbox(&wanted).await.unwrap().messages, []);
+}
+
+#[tokio::test]
+async fn restricted_content_is_previewed_and_then_delivered() {
+    let people = People::new().await;
+    let (World { session: ada, dir, .. }, bob) = (&people.world, people.join("bob").await);
+    ada.mkdir(&path("/ada/p/hr"), true).await.unwrap();
+    for file in ["/ada/p/hr/pay", "/ada/p/memo", "/ada/p/open"] {
+        write(ada, file, b"x").await.unwrap();
+    }
+    for item in ["/ada/p/hr", "/ada/p/memo"] {
+        ada.change_access(&path(item), &AccessChange::Restrict(true)).await.unwrap();
+    }
+    for (item, restricted, received) in [
+        ("/ada/p", &["/ada/p/hr", "/ada/p/memo"][..], "p/hr/pay"),
+        ("/ada/p/hr", &["/ada/p/hr"], "hr/pay"),
+        ("/ada/p/hr/pay", &["/ada/p/hr/pay"], "pay"),
+        ("/ada/p/memo", &["/ada/p/memo"], "memo"),
+        ("/ada/p/open", &[], "open"),
+    ] {
+        assert_eq!(Vec::from_iter(ada.restricted_content(&path(item)).await.unwrap()), restricted);
+        ada.send(bob.name(), Outgoing::StoredTree(&path(item)), &Silent).await.unwrap();
+        let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
+        bob.receive(inbox.messages.last().unwrap(), dir.path(), Arc::new(Silent)).await.unwrap();
+        assert_eq!(fs::read(dir.path().join(received)).unwrap(), b"x");
+    }
 }

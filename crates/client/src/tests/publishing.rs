@@ -211,3 +211,37 @@ async fn a_publication_can_be_copied_at_once() {
     let snapshot = bob.snapshot(&path("/ada/public/f")).await.unwrap();
     assert_eq!(read(&snapshot, "/ada/public/f").await.unwrap(), b"x");
 }
+
+#[tokio::test]
+async fn the_preview_names_new_and_restricted_content() {
+    let people = People::new().await;
+    let (ada, bob) = (&people.world.session, people.join("bob").await);
+    create(ada, &["/ada/public/private", "/ada/album/a", "/ada/p/hr/pay", "/ada/p/hr/tax"]).await;
+    ada.change_access(&path("/ada/p/hr"), &AccessChange::Restrict(true)).await.unwrap();
+    let preview = async |from| {
+        let preview = ada.preview_publish(&path(from), &COPY).await.unwrap();
+        let added = preview.added.iter().map(|it| it.replace("/ada/public", "."));
+        (Vec::from_iter(added).join(" "), Vec::from_iter(preview.restricted).join(" "))
+    };
+    // The first publication opens an existing directory `public`, with everything in it.
+    assert_eq!(preview("/ada/album").await, (". ./album ./album/a ./private".into(), "".into()));
+    publish(ada, "/ada/album", &COPY).await.unwrap();
+    create(ada, &["/ada/album/b"]).await;
+    for (from, added, restricted) in [
+        ("/ada/album", "./album/b", ""),
+        ("/ada/p", "./p ./p/hr ./p/hr/pay ./p/hr/tax", "/ada/p/hr"),
+        ("/ada/p/hr/pay", "./pay", "/ada/p/hr/pay"),
+    ] {
+        assert_eq!(preview(from).await, (added.into(), restricted.into()));
+    }
+
+    // A move publishes what the preview names: the restricted folder's content, but none of its history.
+    write(ada, "/ada/p/hr/pay", b"redacted").await.unwrap();
+    for from in ["/ada/p/hr/pay", "/ada/p"] {
+        publish(ada, from, &MOVE).await.unwrap();
+    }
+    assert_eq!(ada.stat(&path("/ada/public/pay")).await.unwrap().version, 1);
+    assert_eq!(read(&bob, "/ada/public/pay").await.unwrap(), b"redacted");
+    assert_eq!(read(&bob, "/ada/public/p/hr/tax").await.unwrap(), b"x");
+    assert_eq!(names(ada, "/ada").await, ["album", "public"]);
+}

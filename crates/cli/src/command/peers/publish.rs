@@ -53,16 +53,27 @@ impl Publish {
                     "rename the item, or use --replace to replace the existing publication",
                 );
             }
-            let PublishPreview { visible, removed } = preview?;
+            let PublishPreview { visible, added, restricted, removed } = preview?;
             list("these published paths will be moved to the trash:", &removed);
             if !self.yes {
-                list("every user and server of this cluster will be able to read:", &visible);
+                list(
+                    "every user and server of this cluster will be able to read these new names:",
+                    &added,
+                );
+                if added.is_empty() {
+                    output::remark(
+                        "every user and server of this cluster will be able to read the updated copy, which has no new names",
+                    );
+                }
+            }
+            list("warning: this publishes restricted content:", &restricted);
+            if !self.yes {
                 confirm()?;
             }
             let progress = Arc::new(Progress::new("publish", console.global.json));
             let published = session.publish(&from, &options, &*progress).await?;
             progress.finish();
-            let value = json!({ "path": published.exact(), "names": visible, "removed": removed });
+            let value = json!({ "path": published.exact(), "names": visible, "added": added, "restricted": restricted, "removed": removed });
             console.told(&value, &format!("published as {published}"));
             Ok(())
         };
