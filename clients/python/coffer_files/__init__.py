@@ -182,7 +182,10 @@ class Client:
         return self._pages(self._stub.ListVersions, request, "versions")
 
     def trash(self, path: str, replaced: bool = False) -> Iterator[pb.TrashItem]:
-        """Iterates over the deleted items below a directory, newest first. `replaced` includes overwritten items."""
+        """Iterates over what a purge of the trash would remove below a directory, newest first.
+
+        `replaced` adds the replaced files that count as earlier versions of a current file.
+        """
         request = pb.ListTrashRequest(path=path, replaced=replaced)
         return self._pages(self._stub.ListTrash, request, "items")
 
@@ -195,17 +198,27 @@ class Client:
         """Creates a symlink."""
         self._call(self._stub.MakeSymlink, pb.MakeSymlinkRequest(path=path, target=target))
 
-    def make_directory(self, path: str, parents: bool = False) -> None:
-        """Creates a directory. With `parents`, creates missing parents and succeeds if it exists."""
-        self._call(self._stub.MakeDirectory, pb.MakeDirectoryRequest(path=path, parents=parents))
+    def make_directory(self, path: str, parents: bool = False, **options: Any) -> None:
+        """Creates a directory. With `parents`, creates missing parents and succeeds if it exists.
 
-    def move(self, origin: str, to: str) -> None:
-        """Moves or renames a file or directory."""
-        self._call(self._stub.Move, pb.MoveRequest(to=to, **{"from": origin}))
+        `options` are further `MakeDirectoryRequest` fields, such as `base`.
+        """
+        self._call(self._stub.MakeDirectory, pb.MakeDirectoryRequest(path=path, parents=parents, **options))
 
-    def copy(self, origin: str, to: str, recursive: bool = False) -> None:
-        """Copies a file or, with `recursive`, a directory and its contents."""
-        self._call(self._stub.Copy, pb.CopyRequest(to=to, recursive=recursive, **{"from": origin}))
+    def move(self, origin: str, to: str, **options: Any) -> pb.MoveResponse:
+        """Moves or renames a file or directory, and returns who gains or loses access.
+
+        `options` are further `MoveRequest` fields, such as `dry_run`.
+        """
+        return self._call(self._stub.Move, pb.MoveRequest(to=to, **{"from": origin}, **options))
+
+    def copy(self, origin: str, to: str, recursive: bool = False, **options: Any) -> pb.CopyResponse:
+        """Copies a file or, with `recursive`, a directory and its contents. Returns who gains access.
+
+        `options` are further `CopyRequest` fields, such as `dry_run` and `base`.
+        """
+        request = pb.CopyRequest(to=to, recursive=recursive, **{"from": origin}, **options)
+        return self._call(self._stub.Copy, request)
 
     def remove(self, path: str, recursive: bool = False) -> None:
         """Moves a file or, with `recursive`, a directory and its contents to the trash."""
@@ -218,6 +231,11 @@ class Client:
         """
         request = pb.RestoreRequest(path=path, version=version, **options)
         return self._call(self._stub.Restore, request).file
+
+    def preview_restore(self, path: str, **options: Any) -> pb.RestoreResponse:
+        """Returns the effects of `restore`, or with `at` those of `restore_directory`, without changing anything."""
+        request = pb.RestoreRequest(path=path, dry_run=True, **_with_moments(options))
+        return self._call(self._stub.Restore, request)
 
     def restore_directory(self, path: str, at: datetime.datetime) -> pb.RestoreResponse:
         """Rolls a directory back to the time `at`. `kept` in the result lists items that were not rolled back."""

@@ -227,7 +227,12 @@ pub(crate) fn report(session: &Session, error: &ClientError) {
     }
 }
 
-/// Who lost or gained access through a move or restore.
+/// Paths in the form that requests take.
+pub(crate) fn exact(paths: &[RemotePath]) -> Vec<String> {
+    paths.iter().map(RemotePath::exact).collect()
+}
+
+/// Who lost or gained access through a move, copy or restore.
 pub(crate) fn access_effects(effects: &[AccessEffect]) -> Vec<pb::AccessEffect> {
     let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect();
     let effect = |it: &AccessEffect| pb::AccessEffect {
@@ -279,15 +284,15 @@ fn gone(gone: &Gone, names: &Names) -> pb::Gone {
     pb::Gone { how: how.into(), at, by: gone.by.to_string(), by_name: name_in(names, &gone.by) }
 }
 
-/// Something in the trash.
-pub(crate) fn trash_item(item: TrashItem, names: &Names) -> pb::TrashItem {
+/// An item in the trash; `replaced` if another item has its path.
+pub(crate) fn trash_item(item: TrashItem, replaced: bool, names: &Names) -> pb::TrashItem {
     let left = Gone { how: item.how, at: item.deleted, by: item.by };
     pb::TrashItem {
         file: Some(pb::File { deleted: true, ..file(&item.path, item.stat) }),
         gone: Some(gone(&left, names)),
         kept_until: Some(timestamp_ms(item.kept_until.unix_ms())),
         revision: item.revision,
-        replaced: false,
+        replaced,
     }
 }
 

@@ -17,6 +17,7 @@ mod local_login;
 mod paging;
 mod peers;
 mod permissions;
+mod placement;
 mod places;
 mod random;
 mod retention;
@@ -30,17 +31,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use coffer_client::{
-    ClientError, Engine, Guards, Moment, PieceStream, PutOptions, Session, SessionFile,
-    SetBackMode, Silent, Which,
-};
+use coffer_client::{ClientError, Engine, Moment, PieceStream, PutOptions, Session, SessionFile};
 use coffer_model::hash::Hash;
 use coffer_model::id::{PrincipalId, WriteId};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Role;
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1::files_service_server::FilesService;
-use coffer_proto::{CONTENT_BYTES_MAX, PAGE_SIZE_MAX, v1 as pb};
+use coffer_proto::{CONTENT_BYTES_MAX, PAGE_SIZE_MAX, QUERIES_PER_READ, v1 as pb};
 use coffer_service::grpc::pace::allow_pauses;
 use coffer_service::grpc::status::{reason_of, status};
 use coffer_service::observe::metrics::Metrics;
@@ -52,14 +50,15 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
 
 use crate::answers::{
-    Names, access_effects, entry, file, invalid, moment_of, nanoseconds, refusal, remote_path,
-    report, trash_item, verification_failures, version, written,
+    Names, entry, file, invalid, moment_of, nanoseconds, refusal, remote_path, report, trash_item,
+    verification_failures, version, written,
 };
 use crate::digest::{PassingDigest, sha256_of};
 use crate::find::{Wanted, find};
 use crate::limits::Limits;
 use crate::links::Links;
 use crate::local_login::LocalLogin;
+use crate::placement::based;
 use crate::places::Place;
 use crate::sessions::Sessions;
 pub use crate::traffic::Served;
@@ -208,7 +207,7 @@ impl Files {
     ) -> Status {
         match error {
             ClientError::NotFound { .. } if if_version.unwrap_or(0) == 0 => {
-                let text = "the parent directory does not exist; create it, or set `parents`";
+                let text = "the parent directory does not exist; create it, or set `parents` (which never re-creates `base`)";
                 let facts = [("missing", "directory".to_owned())];
                 status(Code::NotFound, "FILE_NOT_FOUND", text, &facts)
             }
@@ -450,6 +449,7 @@ impl FilesService for Files {
             base: message.base,
         };
         let Choices { options, parents } = Choices::of(&start)?;
+        let session = based(session, start.base.as_ref(), &path)?;
         let bytes = match content {
             Some(pb::put_request::Content::Data(bytes)) => bytes,
             Some(pb::put_request::Content::Text(text)) => Bytes::from(text),
@@ -527,7 +527,7 @@ impl FilesService for Files {
         let path = remote_path(&call.message.path)?;
         let Choices { options, parents } = Choices::of(&call.message)?;
         let owner = Owner { session: call.hash, user: call.session.principal() };
-        let session = call.session;
+        let session = based(call.session, call.message.base.as_ref(), &path)?;
         let name = path.names().last().map(|name| name.as_str().to_owned()).unwrap_or_default();
         let put = |pieces| async move {
             if parents {
@@ -588,6 +588,7 @@ impl FilesService for Files {
         };
         let path = remote_path(&start.path)?;
         let Choices { options, parents } = Choices::of(&start)?;
+        let session = based(session, start.base.as_ref(), &path)?;
         let (fault, digest) = (Fault::default(), PassingDigest::default());
         let pieces = digest.of(pieces_of(parts, &fault, &self.served));
         let put = async {
@@ -712,6 +713,7 @@ impl FilesService for Files {
     ) -> Result<Response<pb::MakeDirectoryResponse>, Status> {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let path = remote_path(&message.path)?;
+        let session = based(session, message.base.as_ref(), &path)?;
         let made = session.mkdir(&path, message.parents).await;
         made.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::MakeDirectoryResponse {}))
@@ -727,6 +729,7 @@ impl FilesService for Files {
             let text = "a symlink target must be 1 to 4,095 bytes and contain no NUL byte";
             return Err(invalid("ARGUMENT_INVALID", text));
         }
+        let session = based(session, message.base.as_ref(), &path)?;
         let made = session.symlink(&path, target).await;
         made.map_err(|error| self.refused(&hash, &error))?;
         Ok(Response::new(pb::MakeSymlinkResponse {}))
@@ -736,27 +739,14 @@ impl FilesService for Files {
         &self,
         request: Request<pb::MoveRequest>,
     ) -> Result<Response<pb::MoveResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
-        let guards = Guards { source: message.if_etag, target: message.if_target_etag };
-        let moved = session.rename_if(&from, &to, &guards).await;
-        let effects = moved.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::MoveResponse {
-            access: access_effects(&effects),
-            removed: Vec::new(),
-        }))
+        self.move_item(request).await.map(Response::new)
     }
 
     async fn copy(
         &self,
         request: Request<pb::CopyRequest>,
     ) -> Result<Response<pb::CopyResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let (from, to) = (remote_path(&message.from)?, remote_path(&message.to)?);
-        let guards = Guards { source: message.if_etag, target: message.if_target_etag };
-        let copied = session.copy_if(&from, &to, message.recursive, &guards, &Silent).await;
-        copied.map_err(|error| self.refused(&hash, &error))?;
-        Ok(Response::new(pb::CopyResponse::default()))
+        self.copy_item(request).await.map(Response::new)
     }
 
     async fn remove(
@@ -783,63 +773,7 @@ impl FilesService for Files {
         &self,
         request: Request<pb::RestoreRequest>,
     ) -> Result<Response<pb::RestoreResponse>, Status> {
-        let Call { hash, session, place: _place, message } = self.admit(request).await?;
-        let path = remote_path(&message.path)?;
-        let refused = |error: ClientError| self.refused(&hash, &error);
-        if let Some(at) = moment_of(message.at, message.at_revision)? {
-            if message.version > 0 || message.revision > 0 || !message.to.is_empty() {
-                let text =
-                    "`at` restores a directory in place and cannot be combined with other options";
-                return Err(invalid("ARGUMENT_INVALID", text));
-            }
-            let mode = match (message.dry_run, message.dry_run_revision) {
-                (true, _) => SetBackMode::Preview,
-                (false, 0) => SetBackMode::Apply,
-                (false, revision) => SetBackMode::ApplyPreviewed(revision),
-            };
-            let back = session.restore_tree(&path, at, mode, Arc::new(Silent)).await;
-            let back = back.map_err(refused)?;
-            if let Some((_, error)) =
-                back.failures.iter().find(|(_, it)| it.is_verification_failure())
-            {
-                return Err(self.refused(&hash, error));
-            }
-            let stat = match message.dry_run {
-                true => None,
-                false => Some(session.stat(&path).await.map_err(refused)?),
-            };
-            return Ok(Response::new(pb::RestoreResponse {
-                file: stat.map(|stat| file(&path, stat)),
-                added: back.added,
-                changed: back.changed,
-                deleted: back.deleted,
-                kept: back.failures.into_iter().map(|(path, _)| path).collect(),
-                revision_before: back.revision,
-                access: access_effects(&back.access),
-                ..Default::default()
-            }));
-        }
-        if message.dry_run || message.dry_run_revision > 0 {
-            return Err(invalid("ARGUMENT_INVALID", "a dry run needs `at` or `at_revision`"));
-        }
-        let which = match (message.version, message.revision) {
-            (0, 0) => Which::Last,
-            (version, 0) => Which::Version(version),
-            (0, revision) => Which::Revision(revision),
-            _ => {
-                return Err(invalid(
-                    "ARGUMENT_INVALID",
-                    "specify a version or a revision, not both",
-                ));
-            }
-        };
-        let to = if message.to.is_empty() { path.clone() } else { remote_path(&message.to)? };
-        // Undeleting never replaces an item that is created at the path meanwhile.
-        let is_undelete = matches!(which, Which::Last) && message.to.is_empty();
-        let if_etag = message.if_etag.as_deref().or(is_undelete.then_some(""));
-        let restored = session.restore_if(&path, which, &to, if_etag).await.map_err(refused)?;
-        let (file, access) = (Some(file(&to, restored.stat)), access_effects(&restored.access));
-        Ok(Response::new(pb::RestoreResponse { file, access, ..Default::default() }))
+        self.restore_item(request).await.map(Response::new)
     }
 
     async fn list_trash(
@@ -853,8 +787,21 @@ impl FilesService for Files {
         let page = page.map_err(|error| self.refused(&hash, &error))?;
         let names =
             self.names(&hash, &session, page.items.iter().map(|item| item.by).collect()).await?;
+        let (session, names) = (&session, &names);
+        // The cluster's own flag for this cannot be verified.
+        let items = stream::iter(page.items).map(|item| async move {
+            let replaced = match session.stat(&item.path).await {
+                Ok(_) => true,
+                Err(error) if error.is_verification_failure() || error.is_temporary() => {
+                    return Err(error);
+                }
+                Err(_) => false,
+            };
+            Ok(trash_item(item, replaced, names))
+        });
+        let items = items.buffered(QUERIES_PER_READ).try_collect().await;
         Ok(Response::new(pb::ListTrashResponse {
-            items: page.items.into_iter().map(|item| trash_item(item, &names)).collect(),
+            items: items.map_err(|error| self.refused(&hash, &error))?,
             next_page_token: page.next.unwrap_or_default(),
         }))
     }

@@ -92,8 +92,13 @@ impl Files {
             let rule = "your directory `public` must not be shared with individual users";
             published.map_err(|error| self.rejected_by(&hash, &error, rule))?.exact()
         };
-        let (names, removed) = (Vec::from_iter(preview.visible), Vec::from_iter(preview.removed));
-        Ok(Response::new(pb::PublishResponse { path, names, removed, ..Default::default() }))
+        Ok(Response::new(pb::PublishResponse {
+            path,
+            names: Vec::from_iter(preview.visible),
+            removed: Vec::from_iter(preview.removed),
+            added: Vec::from_iter(preview.added),
+            restricted: Vec::from_iter(preview.restricted),
+        }))
     }
 
     /// Handles `PeersService.Unpublish`.
@@ -131,25 +136,30 @@ impl Files {
         &self,
         request: Request<pb::SendMessageRequest>,
     ) -> Result<Response<pb::SendMessageResponse>, Status> {
-        let call = self.admit(request).await?;
-        let to = user_name(&call.message.to)?;
-        let number = match &call.message.content {
-            Some(pb::send_message_request::Content::Text(text)) => {
-                call.session.send(&to, Outgoing::Text(text), &Silent).await
-            }
-            Some(pb::send_message_request::Content::Path(path)) => {
-                let path = remote_path(path)?;
-                let what = if call.message.recursive {
+        use pb::send_message_request::Content;
+        let Call { hash, session, place: _place, message } = self.admit(request).await?;
+        let refused = |error: ClientError| self.refused(&hash, &error);
+        let to = user_name(&message.to)?;
+        let path;
+        let mut restricted = Vec::new();
+        let what = match &message.content {
+            Some(Content::Text(text)) => Outgoing::Text(text),
+            Some(Content::Path(text)) => {
+                path = remote_path(text)?;
+                restricted.extend(session.restricted_content(&path).await.map_err(refused)?);
+                if message.recursive {
                     Outgoing::StoredTree(&path)
                 } else {
                     Outgoing::Stored(&path)
-                };
-                call.session.send(&to, what, &Silent).await
+                }
             }
             None => return Err(invalid("ARGUMENT_INVALID", "specify `text` or `path`")),
         };
-        let number = number.map_err(|error| self.refused(&call.hash, &error))?;
-        Ok(Response::new(pb::SendMessageResponse { number, restricted: Vec::new() }))
+        let number = match message.dry_run {
+            true => 0,
+            false => session.send(&to, what, &Silent).await.map_err(refused)?,
+        };
+        Ok(Response::new(pb::SendMessageResponse { number, restricted }))
     }
 
     /// Handles `PeersService.MarkRead`.

@@ -16,7 +16,8 @@ use futures_util::stream::{self, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{
-    invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name, verification_failures,
+    exact, invalid, invite_of, kind, log_time, remote_path, timestamp_ms, user_name,
+    verification_failures,
 };
 use super::paging::page_by_path;
 use super::{Call, Files, page_size};
@@ -86,10 +87,6 @@ const fn access_rule(change: &AccessChange) -> &'static str {
         }
         AccessChange::Restrict(_) => "`path` must be inside a home and keep an admin",
     }
-}
-
-fn exact(paths: &[RemotePath]) -> Vec<String> {
-    paths.iter().map(RemotePath::exact).collect()
 }
 
 /// Reports what a tolerant session skipped during a change. A damaged share must not block a revocation, nor go unreported.

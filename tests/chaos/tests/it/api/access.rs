@@ -1,6 +1,8 @@
 //! Who may do what with a file that is shared: every call of the files and permissions APIs, by people of every standing,
 //! below the shared directory and beside it. A new call fails here until it has a row.
 
+mod placement;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -323,7 +325,7 @@ fn every_call_asks_for_the_role_it_needs() {
     });
 }
 
-/// Goal: what the permissions API says, and what it cannot use.
+/// Goal: what the permissions API says, and what it cannot use; and what the files API says about its effects on access.
 #[test]
 fn the_permissions_api_tells_who_has_access_and_why() {
     let cluster = Cluster::start().unwrap();
@@ -388,6 +390,8 @@ fn the_permissions_api_tells_who_has_access_and_why() {
         }
         let refused = unshare(&channel, &alice, plan, "bob").await.unwrap_err();
         assert_eq!(reason(&refused), "FILE_NOT_FOUND");
+
+        Box::pin(placement::check(&channel, &alice, &bob)).await;
     });
 }
 

@@ -78,8 +78,34 @@ fn the_cli_and_the_api_have_the_same_effects() {
             ["/carol/public/d", "/carol/public/d/f"]
         );
 
-        // Bob writes a message in Carol's name, and then gives up his own access.
+        // Restricted content is disclosed only with a warning.
+        for line in ["put -r album /alice/album", "share /alice/album/c.jpg --restricted yes"] {
+            alice(line, 0);
+        }
+        for (line, code) in [("publish /alice/album", 11), ("publish --yes /alice/album", 0)] {
+            let output = alice(line, code);
+            assert!(output.contains("restricted content:\n  /alice/album/c.jpg"), "{output}");
+        }
+        put(&channel, &carol, "/carol/pay", "secret").await.unwrap();
+        let request = pb::RestrictRequest { path: "/carol/pay".into(), restricted: true };
         let mut permissions = PermissionsServiceClient::new(channel.clone());
+        permissions.restrict(with_token(&carol, request)).await.unwrap();
+        let request = pb::PublishRequest {
+            path: "/carol/pay".into(),
+            names_only: true,
+            ..Default::default()
+        };
+        let preview = peers.publish(with_token(&carol, request)).await.unwrap().into_inner();
+        assert_eq!(preview.added, ["/carol/public/pay"]);
+        assert_eq!(preview.restricted, ["/carol/pay"]);
+        let content = Some(Content::Path("/carol/pay".into()));
+        let request =
+            pb::SendMessageRequest { to: "alice".into(), content, recursive: false, dry_run: true };
+        let preview = peers.send_message(with_token(&carol, request)).await.unwrap().into_inner();
+        assert_eq!(preview.restricted, ["/carol/pay"]);
+        assert!(!alice("inbox --all --from carol", 0).contains("pay"));
+
+        // Bob writes a message in Carol's name, and then gives up his own access.
         let outbox = "/carol/.coffer/messages/alice";
         let role = pb::AccessRole::Admin.into();
         let request = pb::ShareRequest {
