@@ -182,13 +182,27 @@ test("versions, the past and the trash bring content back", async ({ app, page }
   await expect(button(page, "Upload")).toHaveCount(0);
   expect((await downloaded(page, () => choose(page, "plan.txt", "Download"))).bytes.toString()).toBe("two");
   await button(page, "Restore this folder").click();
-  await expect(page.getByRole("dialog").getByRole("listitem")).toHaveText([/^1 item/, /^1 item/, /^1 item/]);
+  await expect(page.getByRole("dialog")).toContainText(
+    /1 item will come back.*1 item will get.*1 item will move.*new\.txt/,
+  );
   expect(await app.cli.names(folder)).toEqual(["new.txt", "plan.txt"]);
   await confirm(page, "Restore");
-  expect(await app.cli.run("cat", file, `${folder}/gone.txt`)).toBe("twogone");
+  await expect(button(page, "Undo")).toBeVisible();
+  // Undo is held back until there is later work, which it keeps.
+  let later: Promise<void> | undefined;
+  await page.route("**/Restore", async (route) => {
+    later ??= (async () => {
+      expect(await app.cli.run("cat", file, `${folder}/gone.txt`)).toBe("twogone");
+      await app.cli.put(`${folder}/later.txt`, "later");
+    })();
+    await later;
+    await route.continue();
+  });
+  await button(page, "Undo").click();
+  await expect(page.getByText(/^Undid/)).toBeVisible();
+  expect(await app.cli.names(folder)).toEqual(["later.txt", "new.txt", "plan.txt"]);
 
   await app.cli.put(`${folder}/new.txt`, "newer");
-  await app.cli.run("rm", `${folder}/gone.txt`);
   await app.cli.run("mv", file, `${folder}/gone.txt`);
   await app.cli.run("rm", `${folder}/new.txt`);
   await app.open(page, "trash");
@@ -197,9 +211,28 @@ test("versions, the past and the trash bring content back", async ({ app, page }
   await expect(page.getByText(/^Restored/)).toBeVisible();
   expect(await app.cli.run("cat", `${folder}/new.txt`)).toBe("newer");
 
+  // A deleted folder is listed and restored although its name is in use.
+  await app.cli.run("rm", "-r", folder);
+  await app.cli.run("mkdir", folder);
+  await page.reload();
+  await expect(row(page, "work")).toContainText("Name in use");
+  await button(page, "Restore work").click();
+  await expect(page.getByRole("dialog").getByRole("listitem")).toHaveText([folder]);
+  expect(await app.cli.names(folder)).toEqual([]);
+  await confirm(page, "Replace");
+  await expect(page.getByText(/^Restored/)).toBeVisible();
+  expect(await app.cli.names(folder)).toEqual(["gone.txt", "later.txt", "new.txt"]);
+  await button(page, "Restore work").click();
+  await confirm(page, "Keep both");
+  await expect(row(page, "work")).toHaveCount(0);
+  expect(await app.cli.names(app.home)).toEqual(["work", "work (2)"]);
+
   await app.cli.run("rm", "-r", folder);
   await page.reload();
   await button(page, "Empty trash").click();
+  await expect(page.getByRole("dialog")).toBeVisible();
+  const rows = await page.locator("tbody tr").count();
+  await expect(page.getByRole("dialog")).toContainText(new RegExp(`^Empty the trash.${rows} items? \\([1-9].*B\\)`));
   await page.getByLabel("Your password").fill(PASSWORD);
   await confirm(page, "Empty trash");
   expect(await app.cli.run("purge", "--list")).toContain(app.home);

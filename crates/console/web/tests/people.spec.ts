@@ -1,4 +1,7 @@
-import { button, choose, confirm, downloaded, expect, row, test, upload } from "./support/fixtures";
+import { mkdirSync } from "node:fs";
+import { dirname, join } from "node:path";
+import { quoted } from "../src/lib/format";
+import { button, choose, confirm, downloaded, drop, expect, row, test, tray, upload } from "./support/fixtures";
 
 test("a folder is shared, moved into, restricted and revoked", async ({ app, page }) => {
   const bob = await app.other();
@@ -19,22 +22,35 @@ test("a folder is shared, moved into, restricted and revoked", async ({ app, pag
   await page.getByLabel(`Role of ${bob.name}`).selectOption("Can edit");
   await changed;
   await bob.cli.put(`${folder}/x`, "x");
+  // Sharing again keeps the expiry.
+  await page.getByLabel("User or group").fill(bob.name);
+  await page.getByRole("combobox", { name: "Role", exact: true }).selectOption("Can manage");
+  await button(page, "Share").click();
+  await expect(page.getByLabel(`Role of ${bob.name}`).locator(":checked")).toHaveText("Can manage");
+  await expect(page.getByText("until 31 Jan 2099")).toBeVisible();
   await button(page, bob.name).click();
   await expect(page.getByRole("dialog")).toContainText((await bob.cli.run("fingerprint")).trim());
   await confirm(page, "Close");
 
   await choose(page, "note", "Move");
   await page.getByRole("dialog").getByRole("button", { name: "team" }).click();
-  await expect(page.getByText(`This gives access to ${bob.name}.`)).toBeVisible();
-  await confirm(page, "Move here");
+  await button(page, "Move here").click();
+  await expect(page.getByRole("dialog")).toContainText(`${bob.name} will gain access to ${quoted("note")}.`);
+  expect(await app.cli.names(folder)).toEqual(["x"]);
+  await confirm(page, "Move");
   await expect(row(page, "note")).toHaveCount(0);
   expect(await bob.cli.run("cat", `${folder}/note`)).toBe("note");
   await app.open(page, `files${folder}?item=${folder}/note&tab=sharing`);
   await expect(page.getByText(`via ${folder}`)).toBeVisible();
   await page.getByLabel("Restrict").click();
   await expect(page.getByText(`via ${folder}`)).toHaveCount(0);
-  await expect(page.getByLabel("Restrict")).toBeChecked();
+  await expect(page.getByRole("checkbox", { name: "Restrict" })).toBeChecked();
   await expect(bob.cli.run("cat", `${folder}/note`)).rejects.toMatchObject({ code: 6 });
+  await expect(row(page, "note").getByRole("img", { name: "Restricted" })).toBeVisible();
+  await page.getByRole("checkbox", { name: "Restrict" }).click();
+  await expect(page.getByRole("dialog")).toContainText(`${bob.name} will gain access`);
+  await confirm(page, "Cancel");
+  await expect(page.getByRole("checkbox", { name: "Restrict" })).toBeChecked();
 
   await app.open(page, "shared/by-me");
   await row(page, "team").filter({ hasText: bob.name }).getByRole("link", { name: "Manage" }).click();
@@ -55,6 +71,63 @@ test("a folder is shared, moved into, restricted and revoked", async ({ app, pag
       .first(),
   ).toContainText("Denied");
   await expect(page.locator("summary").filter({ hasText: "revoked" })).toHaveCount(0);
+});
+
+test("restricted content reaches no other user without a question", async ({ app, page }) => {
+  const bob = await app.other();
+  const [folder, hr] = [`${app.home}/p`, `${app.home}/p/hr`];
+  for (const name of ["p/a.txt", "p/hr/z.txt", "p/open/keep"]) app.cli.write(name, name);
+  await app.cli.run("put", "-r", "p", folder);
+  await app.cli.run("share", folder, bob.name);
+  await app.cli.run("share", hr, "--restricted", "yes");
+  const dialog = page.getByRole("dialog");
+  const gains = (name: string) => `${bob.name} will gain access to ${quoted(name)}.`;
+
+  // Only the second of the selected results changes its readers.
+  await app.open(page, `files${folder}?q=.txt`);
+  await expect(page.getByText("2 items", { exact: true })).toBeVisible();
+  await page.getByLabel("Select all").check();
+  for (const action of ["Copy", "Move"]) {
+    await button(page, action).click();
+    await dialog.getByRole("button", { name: "open" }).click();
+    await button(page, `${action} here`).click();
+    await expect(dialog).toContainText(gains("z.txt"));
+    await confirm(page, "Cancel");
+  }
+  await choose(page, "z.txt", "Send");
+  await page.getByLabel("User or group").fill(`${bob.name}`);
+  await page.keyboard.press("Enter");
+  await expect(dialog.last().getByRole("listitem")).toHaveText([`${hr}/z.txt`]);
+  await dialog.last().getByRole("button", { name: "Cancel" }).click();
+  await expect(dialog).toHaveCount(0);
+  expect(await bob.cli.run("inbox", "--from", app.name)).toBe("");
+  expect(await app.cli.names(`${folder}/open`)).toEqual(["keep"]);
+
+  const { revision } = JSON.parse(await app.cli.run("--json", "status"));
+  await app.cli.run("mv", `${folder}/a.txt`, `${hr}/a.txt`);
+  await app.open(page, `files${folder}?rev=${revision}`);
+  await button(page, "Restore this folder").click();
+  await expect(dialog).toContainText(gains("a.txt"));
+  await confirm(page, "Cancel");
+
+  // The folder is renamed, and later deleted, after the drop and before its first write arrives.
+  const local = dirname(app.cli.write("tree/secret", "secret"));
+  mkdirSync(join(local, "empty"));
+  for (const [from, change, outcome] of [
+    [hr, ["mv", hr, `${hr}2`], "2 done"],
+    [`${hr}2`, ["rm", "-r", `${hr}2`], "2 failed"],
+  ] as const) {
+    await app.open(page, `files${from}`);
+    let changed: Promise<string> | undefined;
+    await page.route(/\/(Put|MakeDirectory)$/, async (route) => {
+      changed ??= app.cli.run(...change);
+      await changed;
+      await route.continue();
+    });
+    await drop(page, local);
+    await expect(tray(page)).toContainText(outcome);
+    expect(await app.cli.names(folder)).toEqual(from === hr ? ["hr2", "open"] : ["open"]);
+  }
 });
 
 test("a guest has the rights of the share, through a rename and until it is revoked", async ({ app, page }) => {

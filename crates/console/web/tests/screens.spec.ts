@@ -38,6 +38,7 @@ async function populate(app: App) {
   await cli.run("put", "-r", "work", "/alice/Projects");
   await cli.run("share", "/alice/Projects/Website", "carol", "--role", "writer");
   await cli.run("share", "/alice/Projects", "bob", "--role", "writer");
+  await cli.run("share", "/alice/Projects/Finance", "--restricted", "yes");
   await bob.cli.put(
     "/alice/Projects/Meeting notes.md",
     "# Weekly meeting\n\n- Launch on the first Monday in March\n- Bob reviews the budget by Friday\n",
@@ -144,6 +145,10 @@ test("every screen and dialog is accessible", async ({ page, mode }) => {
     await dialog("folder", button(page, "New folder").click());
     await dialog("as-of", button(page, "View as of").click());
     await dialog("move", choose(page, "Launch plan.pdf", "Move"));
+    await choose(page, "Launch plan.pdf", "Move");
+    await button(page, "Website").click();
+    await button(page, "Move here").click();
+    await dialog("effects", expect(page.getByText("will gain access")).toBeVisible());
     await dialog("publish", choose(page, "Finance", "Publish"));
     await dialog("image", page.getByRole("link", { name: "Dashboard.png" }).click());
     await choose(page, "Website", "Share");

@@ -2,7 +2,7 @@
 import { Copy, Download, FolderInput, Globe, History, Info, Pencil, Send, Trash2, UserPlus } from "lucide-preact";
 import { api } from "../api/client";
 import { messageOf } from "../api/errors";
-import { type AccessEffect, FileKind, type File as Item } from "../gen/coffer/v1/files_pb";
+import { FileKind, type File as Item } from "../gen/coffer/v1/files_pb";
 import { forEach } from "../lib/async";
 import { count, quoted } from "../lib/format";
 import { refresh } from "../lib/load";
@@ -15,8 +15,9 @@ import { Field } from "../ui/basics";
 import { ask } from "../ui/dialogs";
 import type { Action } from "../ui/menu";
 import { toast } from "../ui/toasts";
+import { askAbout, type Effects, hasEffects, reportUnexpected } from "./effects";
 import type { Moment } from "./moment";
-import { find, freePath } from "./names";
+import { type Base, baseOf, find, freePath } from "./names";
 import { pick } from "./picker";
 
 /** Deleting more items than this at once needs a confirmation. */
@@ -45,35 +46,52 @@ function described(items: Item[]): string {
   return items.length === 1 && items[0] ? quoted(nameOf(items[0].path)) : count(items.length, "item");
 }
 
-/** Changes each item, and reports what worked and what did not. */
-async function changeAll(
-  items: Item[],
-  [verb, past]: [string, string],
-  change: (item: Item) => Promise<unknown>,
-  revert?: (item: Item) => Promise<unknown>,
-): Promise<void> {
-  const { done, failed } = await forEach(items, change);
-  refresh();
-  const undo = revert && (() => changeAll(done, ["restore", "Restored"], revert));
-  if (done.length > 0) toast({ text: `${past} ${described(done)}.`, undo });
+const VERBS = { Move: "Moved", Copy: "Copied", Delete: "Deleted", Restore: "Restored" };
+
+function reportFailures(verb: keyof typeof VERBS, failed: [Item, unknown][]): void {
   if (!failed[0]) return;
-  const text = `Could not ${verb} ${described(failed.map(([item]) => item))}. ${messageOf(failed[0][1])}`;
+  const text = `Could not ${verb.toLowerCase()} ${described(failed.map(([item]) => item))}. ${messageOf(failed[0][1])}`;
   toast({ text, isError: true });
 }
 
-export function reportAccess(effects: AccessEffect[]): void {
-  for (const change of ["lost", "gained"] as const) {
-    const names = new Set(effects.flatMap((effect) => effect[change]));
-    if (names.size > 0) toast({ text: `${[...names].join(", ")} ${change} access.` });
-  }
+/** Changes each item, and reports what worked and what did not. */
+async function changeAll(
+  items: Item[],
+  verb: keyof typeof VERBS,
+  change: (item: Item) => Promise<unknown>,
+  undo?: (done: Item[]) => Promise<unknown>,
+): Promise<void> {
+  const { done, failed } = await forEach(items, change);
+  refresh();
+  if (done.length > 0) toast({ text: `${VERBS[verb]} ${described(done)}.`, undo: undo && (() => undo(done)) });
+  reportFailures(verb, failed);
 }
 
-export function newFolder(directory: string): Promise<void> {
+/** The same, after a dry run for each item. Asks first if any of them changes access. */
+async function placeAll(
+  items: Item[],
+  verb: keyof typeof VERBS,
+  place: (item: Item, dryRun: boolean) => Promise<Effects>,
+  undo?: (done: Item[]) => Promise<unknown>,
+): Promise<void> {
+  const [expected, actual]: [Effects["access"], Effects["access"]] = [[], []];
+  const { done: possible, failed } = await forEach(items, async (item) =>
+    expected.push(...(await place(item, true)).access),
+  );
+  reportFailures(verb, failed);
+  const question = { title: `${verb} ${described(possible)}?`, effects: { access: expected }, actions: [verb] };
+  if (hasEffects(question.effects) && !(await askAbout(question))) return;
+  if (verb === "Copy" && possible.length > 0) toast({ text: `Copying ${described(possible)}…` });
+  await changeAll(possible, verb, async (item) => actual.push(...(await place(item, false)).access), undo);
+  reportUnexpected(expected, actual);
+}
+
+export function newFolder(base: Base): Promise<void> {
   return ask({
     title: "New folder",
     body: <Field label="Name" name="name" required />,
     action: "Create",
-    run: (value) => api.files.makeDirectory({ path: join(directory, checkedName(value("name").trim())) }),
+    run: (value) => api.files.makeDirectory({ path: join(base.path, checkedName(value("name").trim())), base }),
   });
 }
 
@@ -97,32 +115,33 @@ function rename({ path, kind }: Item): Promise<void> {
 }
 
 /** Never replaces an item at the destination. */
-async function moveTo(from: string, to: string): Promise<void> {
+async function moveTo(from: string, to: string, dryRun = false): Promise<Effects> {
   if (from !== to && (await find(to))) throw new Error("An item with this name already exists");
-  reportAccess((await api.files.move({ from, to, ifTargetEtag: "" })).access);
-  if (route.peek().query.item === from) setQuery({ item: to });
+  const effects = await api.files.move({ from, to, ifTargetEtag: "", dryRun });
+  if (!dryRun && route.peek().query.item === from) setQuery({ item: to });
+  return effects;
 }
 
 async function move(items: Item[], from: string): Promise<void> {
-  const target = await pick({ title: `Move ${described(items)}`, action: "Move here", from, showsGains: true });
+  const target = await pick({ title: `Move ${described(items)}`, action: "Move here", from });
   if (!target) return;
   const moved = (item: Item): string => join(target, nameOf(item.path));
-  await changeAll(
+  await placeAll(
     items,
-    ["move", "Moved"],
-    (item) => moveTo(item.path, moved(item)),
-    (item) => moveTo(moved(item), item.path),
+    "Move",
+    (item, dryRun) => moveTo(item.path, moved(item), dryRun),
+    (done) => placeAll(done, "Move", (item, dryRun) => moveTo(moved(item), item.path, dryRun)),
   );
 }
 
 async function copy(items: Item[], from: string): Promise<void> {
-  const target = await pick({ title: `Copy ${described(items)}`, action: "Copy here", from, showsGains: true });
+  const target = await pick({ title: `Copy ${described(items)}`, action: "Copy here", from });
   if (!target) return;
-  toast({ text: `Copying ${described(items)}…` });
-  await changeAll(items, ["copy", "Copied"], async ({ path }) => {
+  const base = baseOf((await api.files.stat({ path: target })).file);
+  await placeAll(items, "Copy", async ({ path }, dryRun) => {
     const wanted = join(target, nameOf(path));
     const to = (await find(wanted)) ? await freePath(wanted) : wanted;
-    await api.files.copy({ from: path, to, recursive: true, ifTargetEtag: "" });
+    return api.files.copy({ from: path, to, base, recursive: true, ifTargetEtag: "", dryRun });
   });
 }
 
@@ -131,9 +150,9 @@ function remove(items: Item[]): Promise<void> {
     if (items.some(({ path }) => path === route.peek().query.item)) setQuery({ item: undefined, tab: undefined });
     return changeAll(
       items,
-      ["delete", "Deleted"],
+      "Delete",
       ({ path, etag }) => api.files.remove({ path, recursive: true, ifEtag: etag }),
-      ({ path }) => api.files.restore({ path }),
+      (done) => placeAll(done, "Restore", ({ path }, dryRun) => api.files.restore({ path, dryRun })),
     );
   };
   if (items.length <= UNCONFIRMED_MAX) return run();

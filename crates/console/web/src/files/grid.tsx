@@ -1,5 +1,5 @@
 // The list of a folder: rows of fixed height, of which only the visible ones exist.
-import { ArrowDown, ArrowUp, EllipsisVertical, Users } from "lucide-preact";
+import { ArrowDown, ArrowUp, EllipsisVertical, Lock, Users } from "lucide-preact";
 import type { VNode } from "preact";
 import { useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { FileKind, type File as Item } from "../gen/coffer/v1/files_pb";
@@ -144,7 +144,10 @@ export function Grid({ items, context, order, showsFolders, isComplete, selectio
               <Name text={parentOf(item.path)} />
             </small>
           )}
-          {item.hasAccessList && <Users size={16} role="img" aria-label="Has its own access list" />}
+          {item.restricted && <Lock size={16} role="img" aria-label="Restricted" />}
+          {item.hasAccessList && !item.restricted && (
+            <Users size={16} role="img" aria-label="Has its own access list" />
+          )}
         </td>
         <td class="size">{item.kind === FileKind.FILE ? size(item.length) : ""}</td>
         <td class="modified">{when(item.modifiedAt)}</td>

@@ -3,12 +3,15 @@ import { type Timestamp, timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { History } from "lucide-preact";
 import type { VNode } from "preact";
 import { api } from "../api/client";
+import type { RestoreResponse } from "../gen/coffer/v1/files_pb";
 import { count, localInput, quoted } from "../lib/format";
+import { refresh } from "../lib/load";
 import { nameOf } from "../lib/paths";
 import { type Query, setQuery } from "../lib/route";
 import { Button, Field } from "../ui/basics";
 import { ask } from "../ui/dialogs";
 import { toast } from "../ui/toasts";
+import { askAbout, type Effects, reportUnexpected } from "./effects";
 
 /** The request fields that select a moment; none for the present. */
 export interface Moment {
@@ -40,35 +43,44 @@ export function askForMoment(): Promise<void> {
   });
 }
 
+/** Rolls back what a dry run with this `revision` found. Later changes stay. */
+async function apply(path: string, moment: Moment, revision: bigint, expected: Effects): Promise<RestoreResponse> {
+  const done = await api.files.restore({ path, ...moment, dryRunRevision: revision }).finally(refresh);
+  reportUnexpected(expected.access, done.access);
+  if (done.kept[0] !== undefined) {
+    const text = `${count(done.kept.length, "item")} could not be restored, such as ${quoted(done.kept[0])}.`;
+    toast({ text, isError: true });
+  }
+  return done;
+}
+
+async function undo(path: string, { revisionBefore, revisionAfter }: RestoreResponse): Promise<void> {
+  const moment = { atRevision: revisionBefore };
+  const effects = await api.files.restore({ path, ...moment, dryRun: true, dryRunRevision: revisionAfter });
+  const question = { title: `Undo the restore of ${quoted(nameOf(path))}?`, effects, actions: ["Undo"] };
+  if (effects.access.length > 0 && !(await askAbout(question))) return;
+  await apply(path, moment, revisionAfter, effects);
+  toast({ text: `Undid the restore of ${quoted(nameOf(path))}.` });
+}
+
 async function rollBack(path: string, moment: Moment): Promise<void> {
-  const plan = await api.files.restore({ path, ...moment, dryRun: true });
-  if (plan.added + plan.changed + plan.deleted === 0n) {
+  const effects = await api.files.restore({ path, ...moment, dryRun: true });
+  if (effects.added + effects.changed + effects.deleted === 0n) {
     toast({ text: "The folder has not changed since then." });
     return;
   }
-  await ask({
-    title: `Restore ${quoted(nameOf(path))}?`,
-    body: (
-      <>
-        <ul>
-          <li>{count(plan.added, "item")} will come back.</li>
-          <li>{count(plan.changed, "item")} will get the earlier version.</li>
-          <li>{count(plan.deleted, "item")} will move to the trash.</li>
-        </ul>
-        <p class="muted">The present state stays in the history, so you can undo this.</p>
-      </>
-    ),
-    action: "Restore",
-    run: async () => {
-      const done = await api.files.restore({ path, ...moment, dryRunRevision: plan.revisionBefore });
-      setQuery({ at: undefined, rev: undefined });
-      const undo = (): Promise<unknown> => api.files.restore({ path, atRevision: done.revisionBefore });
-      toast({ text: `Restored ${quoted(nameOf(path))}.`, undo });
-      if (done.kept[0] === undefined) return;
-      const text = `${count(done.kept.length, "item")} could not be restored, such as ${quoted(done.kept[0])}.`;
-      toast({ text, isError: true });
-    },
-  });
+  const body = (
+    <>
+      <p class="muted">The present state stays in the history, so you can undo this.</p>
+      {effects.added > 0n && <p>{count(effects.added, "item")} will come back.</p>}
+      {effects.changed > 0n && <p>{count(effects.changed, "item")} will get the earlier version.</p>}
+    </>
+  );
+  if (!(await askAbout({ title: `Restore ${quoted(nameOf(path))}?`, effects, body, actions: ["Restore"] }))) return;
+  toast({ text: `Restoring ${quoted(nameOf(path))}…` });
+  const done = await apply(path, moment, effects.revisionBefore, effects);
+  setQuery({ at: undefined, rev: undefined });
+  toast({ text: `Restored ${quoted(nameOf(path))}.`, undo: () => undo(path, done) });
 }
 
 export function MomentBar({ path, query, moment }: { path: string; query: Query; moment: Moment }): VNode {

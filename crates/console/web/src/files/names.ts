@@ -6,6 +6,17 @@ import { join, nameOf, parentOf, splitName } from "../lib/paths";
 
 const COPIES_MAX = 1000;
 
+/** The folder that a write is meant for. The server follows it through a rename, and never re-creates it. */
+export interface Base {
+  path: string;
+  id: string;
+}
+
+export function baseOf(folder: Item | undefined): Base {
+  if (!folder) throw new Error("You cannot add files here");
+  return { path: folder.path, id: folder.id };
+}
+
 export async function find(path: string): Promise<Item | undefined> {
   try {
     return (await api.files.stat({ path })).file;

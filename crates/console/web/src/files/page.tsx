@@ -31,6 +31,7 @@ import { actionsFor, type Context, newFolder } from "./actions";
 import { Grid } from "./grid";
 import { type Listing, list, RESULTS_MAX, sorted } from "./listing";
 import { askForMoment, MomentBar, momentOf } from "./moment";
+import { baseOf } from "./names";
 import { Panel } from "./panel";
 import { Preview } from "./preview";
 
@@ -63,20 +64,24 @@ function Breadcrumbs({ path, query }: { path: string; query: Query }): VNode {
   );
 }
 
-function FolderActions({ path, context }: { path: string; context: Context }): VNode {
+function FolderActions({ path, folder, context }: { path: string; folder?: Item; context: Context }): VNode {
   const uploads = [
-    { label: "Upload files", icon: FileUp, run: async () => upload(path, await pickFiles({ multiple: true })) },
+    {
+      label: "Upload files",
+      icon: FileUp,
+      run: async () => upload(baseOf(folder), await pickFiles({ multiple: true })),
+    },
     {
       label: "Upload a folder",
       icon: FolderUp,
-      run: async () => upload(path, await pickFiles({ webkitdirectory: true })),
+      run: async () => upload(baseOf(folder), await pickFiles({ webkitdirectory: true })),
     },
   ];
   return (
     <div class="actions compact">
       <Button label="About this folder" icon={Info} look="icon" onClick={() => setQuery({ item: path })} />
       {!context.moment && <Button label="View as of" icon={History} onClick={askForMoment} />}
-      {context.canWrite && <Button label="New folder" icon={FolderPlus} onClick={() => newFolder(path)} />}
+      {context.canWrite && <Button label="New folder" icon={FolderPlus} onClick={() => newFolder(baseOf(folder))} />}
       {context.canWrite && (
         <Button
           label="Upload"
@@ -90,7 +95,7 @@ function FolderActions({ path, context }: { path: string; context: Context }): V
 }
 
 /** Uploads what is dropped anywhere in the window. Returns whether files are being dragged over it. */
-function useDrop(path: string, canWrite: boolean): boolean {
+function useDrop(folder: Item | undefined): boolean {
   const [isOver, setOver] = useState(false);
   useEffect(() => {
     const control = new AbortController();
@@ -98,20 +103,17 @@ function useDrop(path: string, canWrite: boolean): boolean {
     const onDrop = ({ dataTransfer }: DragEvent): void => {
       setOver(false);
       if (!dataTransfer?.types.includes("Files")) return;
-      void attempt(async () => {
-        if (!canWrite) throw new Error("You cannot add files here");
-        upload(path, await dropped(dataTransfer));
-      });
+      void attempt(async () => upload(baseOf(folder), await dropped(dataTransfer)));
     };
     addEventListener(
       "dragover",
-      (event) => setOver(canWrite && Boolean(event.dataTransfer?.types.includes("Files"))),
+      (event) => setOver(Boolean(folder && event.dataTransfer?.types.includes("Files"))),
       options,
     );
     addEventListener("dragleave", (event) => event.relatedTarget || setOver(false), options);
     addEventListener("drop", onDrop, options);
     return () => control.abort();
-  }, [path, canWrite]);
+  }, [folder]);
   return isOver;
 }
 
@@ -154,7 +156,8 @@ function Folder({ path, query }: { path: string; query: Query }): VNode {
     setMarked(paths);
     if (query.item && paths.size === 1) setQuery({ item: [...paths][0] });
   };
-  const isOver = useDrop(path, context.canWrite);
+  const writable = context.canWrite ? stat.data?.file : undefined;
+  const isOver = useDrop(writable);
   // A link to a file opens it in its folder.
   const isFile = ["NOT_A_DIRECTORY", "NOT_A_FILE"].includes(reasonOf(listing.error));
   useEffect(() => {
@@ -177,7 +180,7 @@ function Folder({ path, query }: { path: string; query: Query }): VNode {
       <div class="heading">
         <Breadcrumbs path={path} query={query} />
         {selected.length === 0 ? (
-          <FolderActions path={path} context={context} />
+          <FolderActions path={path} folder={writable} context={context} />
         ) : (
           <div class="actions compact selection" role="toolbar" aria-label="Selection">
             {actionsFor(selected, context).map(({ label, icon, run }, index) => (

@@ -2,11 +2,10 @@
 import { CornerLeftUp, FolderOpen } from "lucide-preact";
 import type { VNode } from "preact";
 import { useState } from "preact/hooks";
-import { api } from "../api/client";
 import { FileKind } from "../gen/coffer/v1/files_pb";
 import { useLoad } from "../lib/load";
 import { nameOf, parentOf } from "../lib/paths";
-import { Button, Name, Notice } from "../ui/basics";
+import { Button, Name } from "../ui/basics";
 import { showDialog } from "../ui/dialogs";
 import { Empty, Show } from "../ui/states";
 import { FileIcon } from "./kinds";
@@ -20,15 +19,9 @@ interface Options {
   action: string;
   from: string;
   showsFiles?: boolean;
-  /** Names those who can open the picked folder, but not `from`. */
-  showsGains?: boolean;
 }
 
-async function readers(path: string): Promise<string[]> {
-  return (await api.permissions.getAccess({ path })).access.map((grant) => grant.user);
-}
-
-function Picker({ action, from, showsFiles, showsGains, close }: Options & { close: (path?: string) => void }): VNode {
+function Picker({ action, from, showsFiles, close }: Options & { close: (path?: string) => void }): VNode {
   const [{ path, filter }, setPlace] = useState({ path: from, filter: "" });
   const items = useLoad(
     async (signal) => {
@@ -37,11 +30,6 @@ function Picker({ action, from, showsFiles, showsGains, close }: Options & { clo
     },
     [path],
   );
-  const gains = useLoad(async () => {
-    if (!showsGains || path === from) return [];
-    const before = await readers(from).catch((): string[] => []);
-    return [...new Set(await readers(path))].filter((name) => !before.includes(name));
-  }, [path]);
   const matching = items.data?.filter((item) => nameOf(item.path).toLowerCase().includes(filter.toLowerCase()));
   const enter = (next: string): void => setPlace({ path: next, filter: "" });
   return (
@@ -83,10 +71,9 @@ function Picker({ action, from, showsFiles, showsGains, close }: Options & { clo
           )}
         </Show>
       </div>
-      {Boolean(gains.data?.length) && <Notice tone="warning">This gives access to {gains.data?.join(", ")}.</Notice>}
       <div class="buttons">
         <Button label="Cancel" onClick={() => close()} />
-        <Button label={action} look="primary" disabled={path === "/" || gains.isLoading} onClick={() => close(path)} />
+        <Button label={action} look="primary" disabled={path === "/"} onClick={() => close(path)} />
       </div>
     </div>
   );

@@ -5,7 +5,7 @@ import type { VNode } from "preact";
 import { useState } from "preact/hooks";
 import { api } from "../api/client";
 import { type AccessGrant, AccessRole } from "../gen/coffer/v1/permissions_pb";
-import { localInput, quoted, when } from "../lib/format";
+import { localInput, ms, quoted, when } from "../lib/format";
 import { refresh, useLoad } from "../lib/load";
 import { homeOf, nameOf, parentOf } from "../lib/paths";
 import { href } from "../lib/route";
@@ -15,6 +15,7 @@ import { ask } from "../ui/dialogs";
 import { Form, userName, type Values } from "../ui/form";
 import { Show } from "../ui/states";
 import { attempt, toast } from "../ui/toasts";
+import { askAbout } from "./effects";
 
 const ROLES: [string, string][] = [
   [String(AccessRole.READER), "Can view"],
@@ -42,6 +43,22 @@ function revoke(path: string, user: string): Promise<void> {
       if (inherited) toast({ text: `${user} still has access through ${quoted(inherited.through)}.`, isError: true });
     },
   });
+}
+
+/** Asks first, and names those who inherit access from the folder above but have less or none here. */
+async function liftRestriction(path: string, current: AccessGrant[]): Promise<void> {
+  const { access: inherited } = await api.permissions.getAccess({ path: parentOf(path) });
+  const end = ({ until }: AccessGrant): number => (until ? ms(until) : Infinity);
+  const isNew = (grant: AccessGrant): boolean =>
+    !current.some((it) => it.user === grant.user && it.role >= grant.role && end(it) >= end(grant));
+  const gained = [...new Set(inherited.filter(isNew).map((grant) => grant.user))];
+  const question = {
+    title: `Stop restricting ${quoted(nameOf(path))}?`,
+    effects: { access: [{ path, gained, lost: [] }] },
+    body: <p>It will inherit access from the folders above, including access that is granted later.</p>,
+    actions: ["Stop restricting"],
+  };
+  if (await askAbout(question)) await api.permissions.restrict({ path, restricted: false });
 }
 
 function Grant({ path, grant, canShare }: { path: string; grant: AccessGrant; canShare: boolean }): VNode {
@@ -80,7 +97,7 @@ function Invite({ path }: { path: string }): VNode {
     if (user === homeOf(path)) throw new Error(`This item already belongs to ${user}`);
     const until = value("until") ? timestampFromDate(new Date(`${value("until")}T23:59:59`)) : undefined;
     const { pathClashes } = await withKeyCheck(user, () =>
-      api.permissions.share({ path, user, role: Number(role), until }),
+      api.permissions.share({ path, user, role: Number(role), until, keep: true }),
     );
     for (const input of form.querySelectorAll("input")) input.value = "";
     refresh();
@@ -115,7 +132,10 @@ export function Sharing({ path }: { path: string }): VNode {
       {([{ access }, stat]) => {
         const canShare = stat.canShare && !isHome;
         const restrict = (): Promise<unknown> =>
-          api.permissions.restrict({ path, restricted: !stat.restricted }).finally(refresh);
+          (stat.restricted
+            ? liftRestriction(path, access)
+            : api.permissions.restrict({ path, restricted: true })
+          ).finally(refresh);
         return (
           <>
             {canShare && <Invite path={path} />}

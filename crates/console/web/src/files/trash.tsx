@@ -3,38 +3,50 @@ import { RotateCcw, Trash2 } from "lucide-preact";
 import type { VNode } from "preact";
 import { api } from "../api/client";
 import { user } from "../api/session";
-import { FileKind, type TrashItem } from "../gen/coffer/v1/files_pb";
-import { quoted, visible, when } from "../lib/format";
+import { FileKind, GoneHow, type TrashItem } from "../gen/coffer/v1/files_pb";
+import { count, quoted, size, visible, when } from "../lib/format";
 import { refresh, useLoad, usePages } from "../lib/load";
 import { homeOf, nameOf, parentOf } from "../lib/paths";
 import { go, href, route } from "../lib/route";
-import { Button, Field, Name, Notice, Page, Select, Table } from "../ui/basics";
+import { Badge, Button, Field, Name, Notice, Page, Select, Table } from "../ui/basics";
 import { ask } from "../ui/dialogs";
 import { Empty, Show } from "../ui/states";
 import { toast } from "../ui/toasts";
-import { reportAccess } from "./actions";
 import { ItemLink } from "./kinds";
-import { find, freePath } from "./names";
+import { restore } from "./restore";
 
-/** Never replaces what has the name now. */
-async function restore({ file, revision }: TrashItem): Promise<void> {
-  if (!file) return;
-  const { path } = file;
-  if (!(await find(parentOf(path)))) await api.files.makeDirectory({ path: parentOf(path), parents: true });
-  const to = (await find(path)) ? await freePath(path) : path;
-  reportAccess((await api.files.restore({ path, revision, to, ifEtag: "" })).access);
-  toast({ text: `Restored ${quoted(to)}.` });
-  refresh();
+/** Counting stops after this many pages of 256 items. */
+const COUNTED_PAGES_MAX = 40;
+
+async function bringBack(path: string, revision: bigint): Promise<void> {
+  const to = await restore(path, revision);
+  if (to) toast({ text: `Restored ${quoted(to)}.` });
 }
 
-function empty(path: string): Promise<void> {
-  return ask({
+async function countItems(path: string): Promise<string> {
+  let [total, pageToken] = [0, ""];
+  for (let pages = 0; pages < COUNTED_PAGES_MAX; pages++) {
+    const page = await api.files.listTrash({ path, pageToken });
+    total += page.items.length;
+    pageToken = page.nextPageToken;
+    if (!pageToken) return count(total, "item");
+  }
+  return `At least ${count(total, "item")}`;
+}
+
+async function empty(path: string): Promise<void> {
+  const [items, { trashBytes, complete }] = await Promise.all([countItems(path), api.files.getHistorySize({ path })]);
+  await ask({
     title: "Empty the trash?",
     body: (
       <>
         <p>
-          Everything that is in the trash now will be removed permanently. You can cancel this during a waiting period,
-          which is 24 hours unless your administrator has changed it.
+          <strong>
+            {items} ({complete ? "" : "at least "}
+            {size(trashBytes)})
+          </strong>{" "}
+          will be removed permanently, including the contents of deleted folders. You can cancel this during a waiting
+          period, which is 24 hours unless your administrator has changed it.
         </p>
         <Field label="Your password" name="password" type="password" autocomplete="current-password" required />
       </>
@@ -85,11 +97,16 @@ export function Trash(): VNode {
   const row = (item: TrashItem): VNode[] => {
     const { path: was = "", kind = FileKind.FILE } = item.file ?? {};
     return [
-      <ItemLink key="name" path={was} kind={kind} gone />,
+      <div key="name" class="line">
+        <ItemLink path={was} kind={kind} gone />
+        {item.replaced && <Badge tone="info">Name in use</Badge>}
+      </div>,
       <Name key="folder" text={parentOf(was)} />,
       <span key="deleted">
         {when(item.gone?.at)}
-        <small>by {item.gone?.byName}</small>
+        <small>
+          {item.gone?.how === GoneHow.REPLACED ? "replaced by" : "by"} {item.gone?.byName}
+        </small>
       </span>,
       <span key="kept">{when(item.keptUntil, "day")}</span>,
       <Button
@@ -97,7 +114,7 @@ export function Trash(): VNode {
         label="Restore"
         title={`Restore ${visible(nameOf(was))}`}
         icon={RotateCcw}
-        onClick={() => restore(item)}
+        onClick={() => bringBack(was, item.revision)}
       />,
     ];
   };

@@ -4,14 +4,14 @@ import type { VNode } from "preact";
 import { useState } from "preact/hooks";
 import { api } from "../api/client";
 import { FileKind, type FileVersion, GoneHow } from "../gen/coffer/v1/files_pb";
-import { size, when } from "../lib/format";
-import { refresh, usePages } from "../lib/load";
+import { quoted, size, when } from "../lib/format";
+import { usePages } from "../lib/load";
 import { nameOf } from "../lib/paths";
 import { Badge, Button } from "../ui/basics";
 import { Empty, Show } from "../ui/states";
 import { toast } from "../ui/toasts";
-import { reportAccess } from "./actions";
 import { Preview } from "./preview";
+import { restore } from "./restore";
 
 const GONE: Record<GoneHow, string> = {
   [GoneHow.UNSPECIFIED]: "Removed",
@@ -35,10 +35,11 @@ export function Versions({ path }: { path: string }): VNode {
     },
     [path],
   );
-  const restore = async (version: FileVersion): Promise<void> => {
-    reportAccess((await api.files.restore({ path, revision: version.revision })).access);
-    toast({ text: `Restored ${labelOf(version).toLowerCase()}. The version before it stays in the history.` });
-    refresh();
+  const bringBack = async (version: FileVersion): Promise<void> => {
+    const to = await restore(path, version.revision);
+    if (!to) return;
+    const outcome = to === path ? ". What it replaced stays in the history" : ` as ${quoted(nameOf(to))}`;
+    toast({ text: `Restored ${labelOf(version).toLowerCase()}${outcome}.` });
   };
   const row = (version: FileVersion, index: number, all: FileVersion[]): VNode => {
     const { committedAt, authorName, kind, length, gone, restored, revision } = version;
@@ -66,7 +67,7 @@ export function Versions({ path }: { path: string }): VNode {
           {index === 0 && !gone ? (
             <Badge tone="good">Current</Badge>
           ) : (
-            <Button label="Restore" title={`Restore ${label}`} icon={RotateCcw} onClick={() => restore(version)} />
+            <Button label="Restore" title={`Restore ${label}`} icon={RotateCcw} onClick={() => bringBack(version)} />
           )}
         </div>
       </li>

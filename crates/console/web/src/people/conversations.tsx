@@ -2,6 +2,7 @@
 import { api } from "../api/client";
 import { announce } from "../api/live";
 import { user } from "../api/session";
+import { askAbout } from "../files/effects";
 import type { Message, SendMessageRequest } from "../gen/coffer/v1/peers_pb";
 import { ms, quoted } from "../lib/format";
 import { nameOf } from "../lib/paths";
@@ -10,6 +11,7 @@ import { ask } from "../ui/dialogs";
 import { userName } from "../ui/form";
 import { toast } from "../ui/toasts";
 import { withKeyCheck } from "./person";
+import { RestrictedWarning } from "./restricted";
 
 export interface Inbox {
   /** The most recently active first; each has its messages oldest first. */
@@ -39,9 +41,22 @@ export async function markRead(messages: Message[]): Promise<void> {
   if (last.size > 0) announce("messages");
 }
 
-export async function send(to: string, content: SendMessageRequest["content"]): Promise<void> {
-  await withKeyCheck(to, () => api.peers.sendMessage({ to, content, recursive: true }));
+/** Asks before it sends restricted content. Resolves to false if the user cancels. */
+export async function send(to: string, content: SendMessageRequest["content"]): Promise<boolean> {
+  const request = { to, content, recursive: true };
+  if (content.case === "path") {
+    const { restricted } = await api.peers.sendMessage({ ...request, dryRun: true });
+    const question = {
+      title: `Send ${quoted(nameOf(content.value))} to ${to}?`,
+      effects: { access: [] },
+      body: <RestrictedWarning paths={restricted} reader={to} />,
+      actions: ["Send anyway"],
+    };
+    if (restricted.length > 0 && !(await askAbout(question))) return false;
+  }
+  await withKeyCheck(to, () => api.peers.sendMessage(request));
   announce("messages");
+  return true;
 }
 
 export function askForRecipient(path: string): Promise<void> {
@@ -50,8 +65,8 @@ export function askForRecipient(path: string): Promise<void> {
     body: <Field label="User or group" name="to" hint="They get a copy as a message." required />,
     action: "Send",
     run: async (value) => {
-      await send(userName(value("to")), { case: "path", value: path });
-      toast({ text: `Sent to ${userName(value("to"))}.` });
+      const to = userName(value("to"));
+      if (await send(to, { case: "path", value: path })) toast({ text: `Sent to ${to}.` });
     },
   });
 }

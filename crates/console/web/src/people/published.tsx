@@ -11,18 +11,17 @@ import { usePages } from "../lib/load";
 import { nameOf, parentOf } from "../lib/paths";
 import { route, setQuery } from "../lib/route";
 import { download } from "../transfers/downloads";
-import { Button, Field, Name, Notice, Page, Table } from "../ui/basics";
+import { Button, Field, Name, Page, Paths, Table } from "../ui/basics";
 import { ask } from "../ui/dialogs";
 import { Form } from "../ui/form";
 import { Empty, Show } from "../ui/states";
 import { toast } from "../ui/toasts";
-
-const NAMES_SHOWN = 8;
+import { RestrictedWarning } from "./restricted";
 
 /** Lists the names that would become public, and asks. */
 export async function publish(path: string): Promise<void> {
   let replace = false;
-  const { names, removed } = await api.peers.publish({ path, namesOnly: true }).catch((error) => {
+  const { added, restricted, removed } = await api.peers.publish({ path, namesOnly: true }).catch((error) => {
     replace = reasonOf(error) === "FILE_EXISTS";
     return replace ? api.peers.publish({ path, namesOnly: true, replace }) : Promise.reject(error);
   });
@@ -30,17 +29,14 @@ export async function publish(path: string): Promise<void> {
     title: `Publish ${quoted(nameOf(path))}?`,
     body: (
       <>
-        <Notice tone="warning">
-          Every user and every server of this cluster can then read a copy, with these names:
-        </Notice>
-        <ul>
-          {names.slice(0, NAMES_SHOWN).map((name) => (
-            <li key={name}>
-              <Name text={name} />
-            </li>
-          ))}
-          {names.length > NAMES_SHOWN && <li>and {count(names.length - NAMES_SHOWN, "other name")}</li>}
-        </ul>
+        <RestrictedWarning paths={restricted} reader="everyone" />
+        <div>
+          <p>
+            Every user and every server of this cluster will be able to read a copy.{" "}
+            {added.length > 0 ? "These names become public:" : "All its names are already public."}
+          </p>
+          <Paths paths={added} />
+        </div>
         {replace && <p>This replaces another item that you have published under the same name.</p>}
         {removed.length > 0 && <p>{count(removed.length, "published item")} will be removed.</p>}
         <Field label="Description (optional)" name="about" maxLength={1000} />

@@ -5,6 +5,7 @@ import { timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { createClient } from "@connectrpc/connect";
 import { api, transport } from "../api/client";
 import { reasonOf } from "../api/errors";
+import type { Base } from "../files/names";
 import { FilesService, WriteUploadRequestSchema } from "../gen/coffer/v1/files_pb";
 import { retrying } from "../lib/async";
 
@@ -17,6 +18,7 @@ export type Guard = { ifVersion: 0n } | { ifEtag: string };
 export interface OpenUpload {
   uploadId: string;
   path: string;
+  base: Base;
   size: number;
   lastModified: number;
 }
@@ -83,13 +85,13 @@ async function cancelOrphans(): Promise<void> {
 }
 
 export async function send(
-  path: string,
+  { path, base }: { path: string; base: Base },
   file: File,
   guard: Guard,
   signal: AbortSignal,
   onProgress: (bytes: number, isStart: boolean) => void,
 ): Promise<void> {
-  const options = { path, ...guard, parents: true, modifiedAt: timestampFromMs(file.lastModified) };
+  const options = { path, base, ...guard, parents: true, modifiedAt: timestampFromMs(file.lastModified) };
   if (file.size <= PART_BYTES) {
     onProgress(0, true);
     const content = { case: "data", value: await read(file) } as const;
@@ -108,7 +110,7 @@ export async function send(
         throw error;
       });
     ({ uploadId } = await retrying(start, signal));
-    remember(path, { uploadId, path, size: file.size, lastModified: file.lastModified });
+    remember(path, { uploadId, path, base, size: file.size, lastModified: file.lastModified });
     offset = 0;
   }
   let next = offset;

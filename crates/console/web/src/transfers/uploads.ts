@@ -1,7 +1,7 @@
 // The upload queue. All tabs share three slots, which leaves HTTP/1.1 connections free for other calls.
 import { api } from "../api/client";
 import { isTransient, messageOf, reasonOf } from "../api/errors";
-import { find, freePath } from "../files/names";
+import { type Base, find, freePath } from "../files/names";
 import { retrying } from "../lib/async";
 import { refresh } from "../lib/load";
 import { join, nameOf, parentOf } from "../lib/paths";
@@ -17,6 +17,7 @@ const CONFLICTS_MAX = 5;
 interface Job {
   transfer: Transfer;
   path: string;
+  base: Base;
   /** None for an empty folder. */
   file?: File;
   guard: Guard;
@@ -47,7 +48,7 @@ async function store(job: Job, file: File, slot: string): Promise<boolean> {
       update(job.transfer, { name: nameOf(job.path) });
     }
     try {
-      await navigator.locks.request(slot, { signal }, () => send(job.path, file, job.guard, signal, onProgress));
+      await navigator.locks.request(slot, { signal }, () => send(job, file, job.guard, signal, onProgress));
       return true;
     } catch (error) {
       mayExist = ["FILE_EXISTS", "VERSION_CONFLICT", "IS_A_DIRECTORY", "NOT_A_FILE"].includes(reasonOf(error));
@@ -58,15 +59,16 @@ async function store(job: Job, file: File, slot: string): Promise<boolean> {
 }
 
 async function run(job: Job, slot: string): Promise<void> {
-  const { transfer, file, control } = job;
+  const { transfer, path, base, file, control } = job;
   try {
-    if (!file) await retrying(() => api.files.makeDirectory({ path: job.path, parents: true }), control.signal);
+    if (!file) await retrying(() => api.files.makeDirectory({ path, base, parents: true }), control.signal);
     const isStored = !file || (await store(job, file, slot));
     update(transfer, isStored ? { state: "done", bytes: file?.size ?? 0 } : { state: "skipped" });
   } catch (error) {
     // After a network failure, a retry continues where this attempt stopped.
     if (control.signal.aborted || !isTransient(error)) abandon(job.path);
-    update(transfer, control.signal.aborted ? { state: "cancelled" } : { state: "failed", error: messageOf(error) });
+    const why = reasonOf(error) === "FILE_NOT_FOUND" ? "The destination folder was deleted." : messageOf(error);
+    update(transfer, control.signal.aborted ? { state: "cancelled" } : { state: "failed", error: why });
   }
 }
 
@@ -89,7 +91,7 @@ function dispatch(): void {
   }
 }
 
-function enqueue(path: string, file: File | undefined, batch: Batch): void {
+function enqueue(path: string, base: Base, file: File | undefined, batch: Batch): void {
   const transfer = add({
     name: nameOf(path),
     isUpload: true,
@@ -109,21 +111,21 @@ function enqueue(path: string, file: File | undefined, batch: Batch): void {
       dispatch();
     },
   });
-  const job: Job = { transfer, path, file, batch, guard: { ifVersion: 0n }, control: new AbortController() };
+  const job: Job = { transfer, path, base, file, batch, guard: { ifVersion: 0n }, control: new AbortController() };
   queue.push(job);
 }
 
-export function upload(directory: string, selected: Selected[]): void {
+export function upload(base: Base, selected: Selected[]): void {
   const batch = { count: selected.length };
-  const paths = new Set(selected.map(({ path }) => join(directory, path)));
+  const paths = new Set(selected.map(({ path }) => join(base.path, path)));
   remove((it) => it.state === "interrupted" && paths.has(join(it.place, it.name)));
-  for (const { path, file } of selected) enqueue(join(directory, path), file, batch);
+  for (const { path, file } of selected) enqueue(join(base.path, path), base, file, batch);
   dispatch();
 }
 
 /** Lists the uploads that a reload has interrupted. The browser needs the user to select each file again. */
 export function listInterrupted(): void {
-  for (const { path, size } of openUploads()) {
+  for (const { path, base, size } of openUploads()) {
     const transfer: Transfer = add({
       name: nameOf(path),
       isUpload: true,
@@ -140,7 +142,7 @@ export function listInterrupted(): void {
         const [{ file } = {}] = await pickFiles({});
         if (!file) return;
         if (!findOpenUpload(path, file)) throw new Error("This is not the same file: its size or time differs");
-        upload(parentOf(path), [{ path: nameOf(path), file }]);
+        upload(base, [{ path: path.slice(base.path.length + 1), file }]);
       },
     });
   }

@@ -2,12 +2,29 @@
 import { CircleAlert, CircleCheck, Info, type LucideIcon, TriangleAlert } from "lucide-preact";
 import type { ComponentChildren, JSX, VNode } from "preact";
 import { useEffect } from "preact/hooks";
-import { visible } from "../lib/format";
+import { count, visible } from "../lib/format";
 import { attempt } from "./toasts";
 
 /** Text that a user chose. */
 export function Name({ text }: { text: string }): VNode {
   return <bdi class="name">{visible(text)}</bdi>;
+}
+
+const PATHS_SHOWN = 8;
+
+/** The first few of `total` paths. */
+export function Paths({ paths, total = paths.length }: { paths: string[]; total?: number }): VNode {
+  const shown = paths.slice(0, PATHS_SHOWN);
+  return (
+    <ul>
+      {shown.map((path) => (
+        <li key={path}>
+          <Name text={path} />
+        </li>
+      ))}
+      {total > shown.length && <li>and {count(total - shown.length, "other item")}</li>}
+    </ul>
+  );
 }
 
 interface ButtonProps {
