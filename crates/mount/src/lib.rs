@@ -3,6 +3,9 @@
 //!
 //! Calls to the cluster are boxed. Their futures take kilobytes, which every request would otherwise copy several times.
 
+// Proving that the engine's nested futures are `Send` exceeds the default depth.
+#![recursion_limit = "256"]
+
 mod attributes;
 mod error;
 mod files;
