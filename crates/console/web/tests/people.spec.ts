@@ -94,8 +94,9 @@ test("restricted content reaches no other user without a question", async ({ app
     await expect(dialog).toContainText(gains("z.txt"));
     await confirm(page, "Cancel");
   }
+  await button(page, "Clear selection").click();
   await choose(page, "z.txt", "Send");
-  await page.getByLabel("User or group").fill(`${bob.name}`);
+  await page.getByLabel("User or group").fill(bob.name);
   await page.keyboard.press("Enter");
   await expect(dialog.last().getByRole("listitem")).toHaveText([`${hr}/z.txt`]);
   await dialog.last().getByRole("button", { name: "Cancel" }).click();
@@ -128,6 +129,19 @@ test("restricted content reaches no other user without a question", async ({ app
     await expect(tray(page)).toContainText(outcome);
     expect(await app.cli.names(folder)).toEqual(from === hr ? ["hr2", "open"] : ["open"]);
   }
+
+  // A file from the deleted folder does not go into an unrestricted one that has taken the name.
+  await app.cli.run("restore", `${hr}2`);
+  await app.cli.run("rm", `${hr}2/z.txt`);
+  await app.cli.run("rm", "-r", `${hr}2`);
+  await app.cli.run("mkdir", `${hr}2`);
+  await app.open(page, "trash");
+  await button(page, "Restore z.txt").click();
+  await expect(dialog).toContainText("choose another folder");
+  await confirm(page, "Restore here");
+  await expect(row(page, "z.txt")).toHaveCount(0);
+  expect(await app.cli.names(app.home)).toContain("z.txt");
+  expect(await app.cli.names(`${hr}2`)).toEqual([]);
 });
 
 test("a guest has the rights of the share, through a rename and until it is revoked", async ({ app, page }) => {

@@ -2,19 +2,37 @@
 import { BinaryReader } from "@bufbuild/protobuf/wire";
 import { Code, ConnectError } from "@connectrpc/connect";
 
-/** The `reason` of the error's `google.rpc.ErrorInfo`; empty if the server was not reached. */
-export function reasonOf(error: unknown): string {
-  if (!(error instanceof ConnectError)) return "";
-  for (const detail of error.details) {
-    if (!("type" in detail) || detail.type !== "google.rpc.ErrorInfo") continue;
-    const reader = new BinaryReader(detail.value);
-    while (reader.pos < reader.len) {
-      const [field, type] = reader.tag();
-      if (field === 1) return reader.string();
-      reader.skip(type);
-    }
+/** The values of a protobuf message's length-delimited field. */
+function valuesOf(message: Uint8Array, wanted: number): Uint8Array[] {
+  const [reader, values] = [new BinaryReader(message), [] as Uint8Array[]];
+  while (reader.pos < reader.len) {
+    const [field, type] = reader.tag();
+    if (field === wanted) values.push(reader.bytes());
+    else reader.skip(type);
   }
-  return "";
+  return values;
+}
+
+function textOf(message: Uint8Array | undefined, field: number): string {
+  return new TextDecoder().decode(message && valuesOf(message, field)[0]);
+}
+
+/** The error's encoded `google.rpc.ErrorInfo`; empty if the server was not reached. */
+function infoOf(error: unknown): Uint8Array {
+  for (const detail of error instanceof ConnectError ? error.details : []) {
+    if ("type" in detail && detail.type === "google.rpc.ErrorInfo") return detail.value;
+  }
+  return new Uint8Array();
+}
+
+export function reasonOf(error: unknown): string {
+  return textOf(infoOf(error), 1);
+}
+
+/** The request field that the server rejected, if it names one. */
+export function fieldOf(error: unknown): string {
+  const entry = valuesOf(infoOf(error), 3).find((it) => textOf(it, 1) === "field");
+  return textOf(entry, 2);
 }
 
 function isUnreachable(error: unknown): boolean {

@@ -67,7 +67,8 @@ interface Question {
 
 /** Resolves to the chosen action; `undefined` if the user cancels. */
 export function askAbout({ title, effects, body, actions }: Question): Promise<string | undefined> {
-  const { access, removed = [], deleted = removed.length } = effects;
+  const { access, removed = [] } = effects;
+  const deleted = Math.max(removed.length, Number(effects.deleted ?? 0));
   return showDialog<string>(title, (close) => (
     <div class="form">
       <Users access={access} change="gained" />
@@ -75,8 +76,8 @@ export function askAbout({ title, effects, body, actions }: Question): Promise<s
       {body}
       {deleted > 0 && (
         <div>
-          <p>{count(deleted, "item")} will move to the trash:</p>
-          <Paths paths={removed} total={Number(deleted)} />
+          <p>{count(deleted, "item")} will move to the trash.</p>
+          <Paths paths={removed} total={deleted} />
         </div>
       )}
       <div class="buttons">

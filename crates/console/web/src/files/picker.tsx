@@ -5,7 +5,7 @@ import { useState } from "preact/hooks";
 import { FileKind } from "../gen/coffer/v1/files_pb";
 import { useLoad } from "../lib/load";
 import { nameOf, parentOf } from "../lib/paths";
-import { Button, Name } from "../ui/basics";
+import { Button, Name, Notice } from "../ui/basics";
 import { showDialog } from "../ui/dialogs";
 import { Empty, Show } from "../ui/states";
 import { FileIcon } from "./kinds";
@@ -15,13 +15,15 @@ const ROWS_MAX = 200;
 
 interface Options {
   title: string;
+  /** Why the user is asked. */
+  note?: string;
   /** The label of the button that picks the open folder. */
   action: string;
   from: string;
   showsFiles?: boolean;
 }
 
-function Picker({ action, from, showsFiles, close }: Options & { close: (path?: string) => void }): VNode {
+function Picker({ note, action, from, showsFiles, close }: Options & { close: (path?: string) => void }): VNode {
   const [{ path, filter }, setPlace] = useState({ path: from, filter: "" });
   const items = useLoad(
     async (signal) => {
@@ -34,6 +36,7 @@ function Picker({ action, from, showsFiles, close }: Options & { close: (path?: 
   const enter = (next: string): void => setPlace({ path: next, filter: "" });
   return (
     <div class="form">
+      {note && <Notice tone="warning">{note}</Notice>}
       <div class="line">
         <Button label="Parent folder" icon={CornerLeftUp} look="icon" onClick={() => enter(parentOf(path))} />
         <strong class="grow">

@@ -1,11 +1,12 @@
 // Restores one item from the trash or from the history of a path.
 import { api } from "../api/client";
-import { reasonOf } from "../api/errors";
+import { fieldOf } from "../api/errors";
 import { quoted } from "../lib/format";
 import { refresh } from "../lib/load";
-import { nameOf } from "../lib/paths";
+import { homeOf, join, nameOf } from "../lib/paths";
 import { askAbout, hasEffects, reportUnexpected } from "./effects";
 import { find, freePath } from "./names";
+import { pick } from "./picker";
 
 /**
  * Asks first if access changes, or if a current item has to make way. The engine re-creates missing folders with their
@@ -13,23 +14,30 @@ import { find, freePath } from "./names";
  */
 export async function restore(path: string, revision: bigint, to = path): Promise<string | undefined> {
   // Only the item that the dialog describes may be displaced.
-  const request = { path, revision, to, ifEtag: to === path ? ((await find(path))?.etag ?? "") : "" };
+  const request = { path, revision, to, ifEtag: (await find(to))?.etag ?? "" };
   const effects = await api.files.restore({ ...request, dryRun: true }).catch((error) => {
-    // Another folder has taken the name of the item's own and has more readers, so the engine needs an explicit destination.
-    if (to === path && reasonOf(error) === "ARGUMENT_INVALID") return undefined;
+    if (fieldOf(error) === "to") return undefined;
     throw error;
   });
-  if (!effects) return restore(path, revision, await freePath(path));
+  if (!effects) {
+    const folder = await pick({
+      title: `Choose a folder for ${quoted(nameOf(path))}`,
+      note: "More users could read it at its previous path than before, so choose another folder.",
+      action: "Restore here",
+      from: `/${homeOf(path)}`,
+    });
+    return folder && restore(path, revision, join(folder, nameOf(path)));
+  }
   if (hasEffects(effects)) {
     const displaces = effects.removed.length > 0;
     const choice = await askAbout({
       title: `Restore ${quoted(nameOf(to))}?`,
       effects,
-      body: displaces && <p>Another item has this name. You can replace it, or restore under a new name.</p>,
+      body: displaces && <p>Another item has this name. You can keep both, or replace it. If you replace it:</p>,
       actions: displaces ? ["Replace", "Keep both"] : ["Restore"],
     });
     if (!choice) return undefined;
-    if (choice === "Keep both") return restore(path, revision, await freePath(path));
+    if (choice === "Keep both") return restore(path, revision, await freePath(to));
   }
   reportUnexpected(effects.access, (await api.files.restore(request)).access);
   refresh();
