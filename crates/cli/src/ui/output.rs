@@ -34,6 +34,10 @@ pub(crate) fn note_file(path: &str, note: Note) {
     let kind = match note {
         Note::PassedOver => "passed_over",
         Note::ChangedMeanwhile => "changed_meanwhile",
+        Note::NotShared => "not_shared",
+        Note::NoSymlinks => "no_symlinks",
+        Note::MountPoint => "mount_point",
+        Note::NameCollision => "name_collision",
     };
     json_remark(&json!({ "note": kind, "path": path, "message": note.to_string() }));
 }

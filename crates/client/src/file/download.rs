@@ -1,6 +1,6 @@
-//! Getting one file: stat, read, and write it whole beside its place before it takes the name.
+//! Downloads one file. It is written under a temporary name and flushed before it takes its own.
 
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,10 @@ use futures_util::stream::{StreamExt, TryStreamExt};
 
 use crate::file::reader::{Content, FileReader, SLOTS_AHEAD};
 use crate::file::upload::blocking;
-use crate::local::dir::{LocalDir, Unfinished};
+use crate::local::arrival::{Arrival, Destination};
+use crate::local::dir::LocalDir;
+use crate::local::pairing::spelling_in;
+use crate::local::unfinished::{Unfinished, forget_unfinished};
 use crate::metadata::commit::PlannedOp;
 use crate::metadata::inode::{Found, open_attributes, plain_attrs};
 use crate::metadata::shares::PUBLIC;
@@ -82,29 +85,23 @@ impl Session {
             Err(refusal @ ClientError::NotAFile { .. }) => {
                 let link = self.stat(path).await?;
                 let target = OsString::from_vec(link.target.ok_or(refusal)?.to_vec());
-                let (dir, name) = LocalDir::of_file(local)?;
-                let overwrite = options.overwrite;
-                let time = link.mtime_ns;
-                blocking(move || dir.symlink(name.as_os_str(), &target, time, overwrite)).await?;
+                let (local, overwrite) = (local.to_owned(), options.overwrite);
+                blocking(move || {
+                    let destination = destination(&local, overwrite)?;
+                    Arrival::symlink(destination, &target, link.mtime_ns)?.publish()
+                })
+                .await?;
                 progress.done(&path.to_string());
                 return Ok(0);
             }
             content => content?,
         };
-        let (dir, name) = LocalDir::of_file(local)?;
-        progress.found(1, content.length);
-        let dir = Arc::new(dir);
-        let looked_through = Arc::clone(&dir);
-        blocking(move || {
-            looked_through.forget_unfinished();
-            Ok(())
-        })
-        .await?;
-        if !options.overwrite && dir.exists(&name)? {
-            return Err(ClientError::Exists { what: local.display().to_string() });
-        }
-        let length = self.fetch_to(&found, content, &dir, &name, options.overwrite, progress).await;
-        let length = length.map_err(|error| error.about(local))?;
+        let (to, overwrite, length) = (local.to_owned(), options.overwrite, content.length);
+        let destination = blocking(move || destination(&to, overwrite)).await?;
+        progress.found(1, length);
+        let arrival = self.fetch_to(&found, content, destination, progress).await;
+        let arrival = arrival.map_err(|error| error.about(local))?;
+        blocking(move || arrival.publish()).await?;
         progress.done(&path.to_string());
         count_fetched(self, path).await?;
         self.save_marks_if_due().await?;
@@ -123,16 +120,14 @@ impl Session {
         Ok((found, content))
     }
 
-    /// Writes a version into a directory under `name`.
+    /// Writes a version under a temporary name next to its destination.
     pub(crate) async fn fetch_to(
         &self,
         found: &Found,
         mut content: Content,
-        dir: &Arc<LocalDir>,
-        name: &Path,
-        overwrite: bool,
+        destination: Destination,
         progress: &dyn Progress,
-    ) -> Result<u64, ClientError> {
+    ) -> Result<Arrival, ClientError> {
         let (length, mtime_ns) = (content.length, content.mtime_ns);
         let attrs = match &found.attrs {
             Some(attrs) => {
@@ -142,70 +137,63 @@ impl Session {
             None => plain_attrs(FILE_MODE, mtime_ns),
         };
         let attrs = Attrs { mtime_ns, ..attrs };
-        let dir = Arc::clone(dir);
-        let mark = mark(&content, name);
-        let file = Arc::new(blocking(move || Unfinished::resume(dir, mark)).await?);
-        match &content.inline {
-            Some(inline) => {
-                let (file, inline) = (Arc::clone(&file), inline.to_vec());
-                blocking(move || file.write_at(0, &inline)).await?;
-                progress.bytes(length);
-            }
-            None => {
-                let version = (content.inode, content.head.version);
-                content.sources = self.sources().of_file(version, length, true).await;
-                let content = Arc::new(content);
-                let slots = content.head.slots;
-                let class = content.head.class.bytes();
-                let (of, to) = (&content, &file);
-                let jobs = match &content.sources {
-                    Some(sources) => {
-                        self.jobs_together(Arc::clone(&content), Arc::clone(sources)).boxed()
-                    }
-                    None => self.jobs(Arc::clone(&content), 0, slots).boxed(),
-                };
-                let fetched = jobs
-                    .map_ok(|job| async move {
-                        let file = Arc::clone(to);
-                        let bytes = (length - job.slot * class).min(class);
-                        if to.is_begun() {
-                            let (offset, count) = (job.slot * class, usize::try_from(bytes));
-                            let there = Arc::clone(to);
-                            let read = move || there.read_at(offset, count.ok()?);
-                            if self.is_slot(of, &job, read).await? {
-                                progress.bytes(bytes);
-                                return Ok(());
-                            }
-                        }
-                        let write = move |slot, plaintext: Plaintext| {
-                            file.write_at(slot * class, &plaintext)
-                        };
-                        let written = self.open_slot(Arc::clone(of), job, write).await?;
-                        drop(written);
-                        progress.bytes(bytes);
-                        Ok(())
-                    })
-                    .try_buffer_unordered(SLOTS_AHEAD)
-                    .try_collect::<()>()
-                    .await;
-                if let Err(error) = fetched {
-                    if matches!(error, ClientError::Unavailable { .. }) {
-                        file.keep();
-                    }
-                    return Err(error);
-                }
-                if let Some(sources) = content.sources.clone() {
-                    blocking(move || {
-                        sources.finish();
-                        Ok(())
-                    })
-                    .await?;
-                }
-            }
+        let (dir, mark) = (Arc::clone(&destination.dir), mark(&content, &destination.name));
+        if let Some(inline) = content.inline.as_ref().map(|inline| inline.to_vec()) {
+            let arrival = blocking(move || {
+                let file = Arc::new(Unfinished::resume(dir, mark)?);
+                file.write_at(0, &inline)?;
+                Arrival::file(destination, file, length, &attrs)
+            });
+            return arrival.await.inspect(|_| progress.bytes(length));
         }
-        let name = name.to_owned();
-        blocking(move || file.finish(&name, length, &attrs, overwrite)).await?;
-        Ok(length)
+        let file = Arc::new(blocking(move || Unfinished::resume(dir, mark)).await?);
+        let version = (content.inode, content.head.version);
+        content.sources = self.sources().of_file(version, length, true).await;
+        let content = Arc::new(content);
+        let slots = content.head.slots;
+        let class = content.head.class.bytes();
+        let (of, to) = (&content, &file);
+        let jobs = match &content.sources {
+            Some(sources) => self.jobs_together(Arc::clone(&content), Arc::clone(sources)).boxed(),
+            None => self.jobs(Arc::clone(&content), 0, slots).boxed(),
+        };
+        let fetched = jobs
+            .map_ok(|job| async move {
+                let file = Arc::clone(to);
+                let bytes = (length - job.slot * class).min(class);
+                if to.is_begun() {
+                    let (offset, count) = (job.slot * class, usize::try_from(bytes));
+                    let there = Arc::clone(to);
+                    let read = move || there.read_at(offset, count.ok()?);
+                    if self.is_slot(of, &job, read).await? {
+                        progress.bytes(bytes);
+                        return Ok(());
+                    }
+                }
+                let write =
+                    move |slot, plaintext: Plaintext| file.write_at(slot * class, &plaintext);
+                let written = self.open_slot(Arc::clone(of), job, write).await?;
+                drop(written);
+                progress.bytes(bytes);
+                Ok(())
+            })
+            .try_buffer_unordered(SLOTS_AHEAD)
+            .try_collect::<()>()
+            .await;
+        if let Err(error) = fetched {
+            if matches!(error, ClientError::Unavailable { .. }) {
+                file.keep();
+            }
+            return Err(error);
+        }
+        if let Some(sources) = content.sources.clone() {
+            blocking(move || {
+                sources.finish();
+                Ok(())
+            })
+            .await?;
+        }
+        blocking(move || Arrival::file(destination, file, length, &attrs)).await
     }
 
     /// A file and one of its versions, or one that the path has held before.
@@ -255,12 +243,24 @@ impl Session {
     }
 }
 
+/// Where a single download goes. Blocks.
+fn destination(local: &Path, overwrite: bool) -> Result<Destination, ClientError> {
+    let (dir, name) = LocalDir::of_file(local)?;
+    forget_unfinished(&dir);
+    let name = spelling_in(&dir, name)?;
+    let compared = dir.look(&name)?.map(|seen| seen.state);
+    if compared.is_some() && !overwrite {
+        return Err(ClientError::Exists { what: local.display().to_string() });
+    }
+    Ok(Destination { dir: Arc::new(dir), name, compared })
+}
+
 /// Names one version of a file under one local name, so that a later attempt finds what an earlier one has left.
-fn mark(content: &Content, name: &Path) -> [u8; 8] {
+fn mark(content: &Content, name: &OsStr) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(content.inode.as_bytes());
     hasher.update(&content.head.version.to_le_bytes());
-    hasher.update(name.as_os_str().as_encoded_bytes());
+    hasher.update(name.as_encoded_bytes());
     hasher.finalize().as_bytes()[..8].try_into().expect("a hash has 32 bytes")
 }
 

@@ -4,20 +4,21 @@
 //! ```text
 //! <the directory that was synced>/.coffer-trash/2026-11-21T06-25-55Z/<path below the directory>
 //! ```
+//!
+//! A file system that is mounted below that directory has its own trash at its top.
 
+use std::collections::BTreeSet;
 use std::ffi::OsStr;
-use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use coffer_model::time::utc_text;
 
-use crate::local::dir::LocalDir;
+use crate::local::dir::{EntryState, LocalDir};
 use crate::types::error::ClientError;
+use crate::types::filter::TRASH;
 
-/// The name of the trash. Neither `put` nor `sync` takes what is below it for the user's.
-pub(crate) const TRASH: &str = ".coffer-trash";
 /// How long removed files are kept.
 const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
@@ -26,52 +27,63 @@ pub(crate) struct LocalTrash {
     root: Arc<LocalDir>,
     /// The directory below the trash, named by the time of the sync.
     run: String,
-    used: AtomicBool,
+    used: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl LocalTrash {
     /// The trash in `root`. Nothing is made until something is thrown away.
     pub(crate) fn of(root: Arc<LocalDir>) -> Self {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Self { root, run: run_name(now), used: AtomicBool::new(false) }
+        Self { root, run: run_name(now), used: Mutex::default() }
     }
 
-    /// The directory that is synced.
-    pub(crate) fn root(&self) -> &LocalDir {
-        &self.root
+    /// Where the files that this sync removed are: one directory for each file system, outermost first.
+    pub(crate) fn places(&self) -> Vec<PathBuf> {
+        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        used.iter().map(|top| top.join(TRASH).join(&self.run)).collect()
     }
 
-    /// Where the files that this sync removed are; none if it removed nothing.
-    pub(crate) fn place(&self) -> Option<PathBuf> {
-        let used = self.used.load(Ordering::Relaxed);
-        used.then(|| self.root.path().join(TRASH).join(&self.run))
-    }
-
-    /// Moves `name`, which is in the directory `dir`, to the trash. `below` is the path of `dir` below the root. Blocks.
+    /// Moves an entry of the directory `below` the root to the trash, if it is still in the `compared` state. Blocks.
     pub(crate) fn take(
         &self,
-        dir: &LocalDir,
-        below: &str,
+        below: &Path,
         name: &OsStr,
+        compared: EntryState,
     ) -> Result<(), ClientError> {
-        self.used.store(true, Ordering::Relaxed);
-        let run = self.root.private_subdirectory(TRASH)?.private_subdirectory(&self.run)?;
-        let mut into = run;
-        for part in below.split('/').filter(|part| !part.is_empty()) {
-            into = into.private_subdirectory(part)?;
+        let mut dirs = vec![Arc::clone(&self.root)];
+        for part in below {
+            dirs.push(Arc::new(dirs[dirs.len() - 1].enter(part)?));
         }
-        if dir.move_to(name, &into)? {
-            return Ok(());
+        let dir = &dirs[dirs.len() - 1];
+        // A bind mount has the device of its parent, so each directory on this device may be the top.
+        for (depth, top) in dirs.iter().enumerate().filter(|(_, top)| top.device() == dir.device())
+        {
+            let trash = self.edit(top, |top| top.private_subdirectory(TRASH))?;
+            let run = trash.private_subdirectory(&self.run)?;
+            let into = below
+                .iter()
+                .skip(depth)
+                .try_fold(run, |into, part| into.private_subdirectory(part))?;
+            let take =
+                |dir: &LocalDir| dir.expect(name, compared).and_then(|()| dir.move_to(name, &into));
+            if self.edit(dir, take)? {
+                let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+                let is_first = used.insert(top.path().to_owned());
+                return if is_first && depth > 0 { expire_in(top) } else { Ok(()) };
+            }
         }
-        // Another file system is mounted there: it has a trash of its own.
-        expire_in(dir)?;
-        let near = dir.private_subdirectory(TRASH)?.private_subdirectory(&self.run)?;
-        match dir.move_to(name, &near)? {
-            true => Ok(()),
-            false => Err(ClientError::Unsupported {
-                what: format!("removing the mount point {}", dir.path().join(name).display()),
-            }),
-        }
+        Err(ClientError::Unsupported {
+            what: format!("removing the mount point {}", dir.path().join(name).display()),
+        })
+    }
+
+    /// Edits a directory of the tree. The root gets its mode and time at the end of the sync; any other keeps them. Blocks.
+    pub(crate) fn edit<T>(
+        &self,
+        dir: &Arc<LocalDir>,
+        edit: impl FnOnce(&LocalDir) -> Result<T, ClientError>,
+    ) -> Result<T, ClientError> {
+        if Arc::ptr_eq(dir, &self.root) { edit(dir) } else { dir.edit(edit) }
     }
 
     /// Removes for good what earlier syncs threw away long ago. Blocks.
@@ -115,6 +127,9 @@ fn is_run(name: &str) -> bool {
 #[expect(clippy::unwrap_used)]
 mod tests {
     use std::fs;
+    use std::os::unix::fs::PermissionsExt;
+
+    use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabilities};
 
     use super::*;
 
@@ -125,13 +140,15 @@ mod tests {
         fs::create_dir(place.path().join("docs")).unwrap();
         fs::write(place.path().join("docs/letter"), b"mine").unwrap();
         let trash = LocalTrash::of(Arc::clone(&root));
-        assert_eq!(trash.place(), None);
-        let docs = root.enter(OsStr::new("docs")).unwrap();
-        trash.take(&docs, "docs", OsStr::new("letter")).unwrap();
+        assert!(trash.places().is_empty());
+        let (docs, letter) = (root.enter(OsStr::new("docs")).unwrap(), OsStr::new("letter"));
+        let first = docs.seen(letter).unwrap().state;
+        trash.take(Path::new("docs"), letter, first).unwrap();
         // The same name once more, in the same second.
         fs::write(place.path().join("docs/letter"), b"also mine").unwrap();
-        trash.take(&docs, "docs", OsStr::new("letter")).unwrap();
-        let run = trash.place().unwrap();
+        trash.take(Path::new("docs"), letter, first).unwrap_err();
+        trash.take(Path::new("docs"), letter, docs.seen(letter).unwrap().state).unwrap();
+        let run = trash.places().remove(0);
         let mut kept: Vec<_> = fs::read_dir(run.join("docs"))
             .unwrap()
             .map(|entry| fs::read(entry.unwrap().path()).unwrap())
@@ -149,5 +166,29 @@ mod tests {
         let left = |name: &str| all.join(name).exists();
         assert!(!left(&days(31)));
         assert!(left(&days(29)) && left("notes") && left("2001") && run.exists());
+    }
+
+    #[test]
+    fn a_read_only_directory_is_removed_without_privileges() {
+        let place = tempfile::tempdir().unwrap();
+        fs::create_dir_all(place.path().join("outer/inner")).unwrap();
+        for dir in ["outer/inner", "outer"] {
+            fs::set_permissions(place.path().join(dir), fs::Permissions::from_mode(0o555)).unwrap();
+        }
+        let root = Arc::new(LocalDir::open(place.path()).unwrap());
+        let state =
+            root.enter(OsStr::new("outer")).unwrap().seen(OsStr::new("inner")).unwrap().state;
+        let trash = LocalTrash::of(Arc::clone(&root));
+        let take = || {
+            // Capabilities belong to a thread.
+            let sets =
+                CapabilitySets { effective: CapabilitySet::empty(), ..capabilities(None).unwrap() };
+            set_capabilities(None, sets).unwrap();
+            trash.take(Path::new("outer"), OsStr::new("inner"), state)
+        };
+        std::thread::scope(|scope| scope.spawn(take).join().unwrap()).unwrap();
+        for dir in [place.path().join("outer"), trash.places()[0].join("outer/inner")] {
+            assert_eq!(fs::metadata(dir).unwrap().permissions().mode() & 0o777, 0o555);
+        }
     }
 }

@@ -505,11 +505,11 @@ async fn a_restricted_directory_hides_no_share_in_it() {
     let from = (path("/ada/h"), local.path().join("h"));
     let silent: Arc<dyn crate::Progress> = Arc::new(crate::Silent);
     let report = bob.sync_to_local(&from.0, &from.1, &options, Arc::clone(&silent)).await.unwrap();
-    assert_eq!(report.failures.len(), 1, "{report:?}");
-    assert!(report.failures[0].0.starts_with('i') && from.1.join("f").exists());
+    assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
+    assert!(from.1.join("f").exists());
     std::fs::create_dir(from.1.join("i")).unwrap();
     std::fs::write(from.1.join("new"), b"new").unwrap();
     let report = bob.sync_to_remote(&from.1, &from.0, &options, silent).await.unwrap();
-    assert_eq!(report.failures.len(), 1, "{report:?}");
+    assert_eq!((report.skipped, report.failed), (1, 0), "{report:?}");
     assert!(read(ada, "/ada/h/new").await.unwrap() == b"new");
 }

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use coffer_model::object::Role;
@@ -13,11 +13,91 @@ use super::sharing::{People, names};
 use super::trees::{plant, shape};
 use super::{World, noise, path};
 use crate::namespace::acl::sharing::AccessChange;
+use crate::session::Session;
 use crate::tree::sync::removals::REMOVALS_MAX;
 use crate::tree::sync::{Emptied, SyncReport};
 use crate::types::error::ClientError;
+use crate::types::filter::{Selection, TRASH};
 use crate::types::options::{GetOptions, PutTreeOptions, SyncOptions};
 use crate::types::progress::{Difference, Progress, Silent, Step};
+
+mod access;
+mod disks;
+mod property;
+mod races;
+mod selection;
+
+/// A local directory and `/ada/t`.
+struct Trees {
+    people: People,
+    ada: Session,
+    local: PathBuf,
+}
+
+impl Trees {
+    /// Creates these files on both sides. Each contains its path.
+    async fn with(files: &[&str]) -> Self {
+        let people = People::new().await;
+        let (ada, local) = (people.world.session.clone(), people.world.dir.path().join("local"));
+        fs::create_dir(&local).unwrap();
+        let trees = Self { people, ada, local };
+        files.iter().for_each(|file| trees.write(file, file));
+        assert_eq!(trees.up(&APPLY).await.failed, 0);
+        trees
+    }
+
+    fn write(&self, file: &str, content: &str) {
+        let file = self.local.join(file);
+        fs::create_dir_all(file.parent().unwrap()).unwrap();
+        fs::write(file, content).unwrap();
+    }
+
+    fn read(&self, file: &str) -> String {
+        fs::read_to_string(self.local.join(file)).unwrap()
+    }
+
+    fn rename(&self, from: &str, to: &str) {
+        fs::rename(self.local.join(from), self.local.join(to)).unwrap();
+    }
+
+    /// The local files outside the top trash.
+    fn files(&self) -> Vec<String> {
+        files(&self.local).into_iter().filter(|file| !file.starts_with(TRASH)).collect()
+    }
+
+    async fn stored(&self, file: &str) -> String {
+        String::from_utf8(self.people.world.get(&format!("/ada/t/{file}")).await.unwrap()).unwrap()
+    }
+
+    async fn store(&self, file: &str, content: &str) {
+        self.people.world.put(&format!("/ada/t/{file}"), content.as_bytes()).await;
+    }
+
+    async fn up(&self, options: &SyncOptions) -> SyncReport {
+        self.ada
+            .sync_to_remote(&self.local, &path("/ada/t"), options, Arc::new(Silent))
+            .await
+            .unwrap()
+    }
+
+    async fn down(&self, options: &SyncOptions) -> SyncReport {
+        self.ada
+            .sync_to_local(&path("/ada/t"), &self.local, options, Arc::new(Silent))
+            .await
+            .unwrap()
+    }
+}
+
+fn mirror_without(patterns: &[&str]) -> SyncOptions {
+    let patterns: Vec<_> = patterns.iter().map(ToString::to_string).collect();
+    SyncOptions { selection: Selection::without(&patterns, false).unwrap(), ..MIRROR }
+}
+
+/// Checks how many entries were added, changed and deleted, and how many failed.
+#[track_caller]
+fn assert_numbers(report: &SyncReport, expected: [u64; 4]) {
+    assert_eq!(numbers(report), expected, "{report:?}");
+}
 
 /// Writes down what was told.
 #[derive(Default)]
@@ -319,7 +399,7 @@ fn write_files(root: &Path, files: &[&str]) {
 fn files(root: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(root).unwrap().map(Result::unwrap) {
-        let name = entry.file_name().into_string().unwrap();
+        let name = entry.file_name().to_string_lossy().into_owned();
         if entry.path().is_dir() {
             found.extend(files(&entry.path()).iter().map(|file| format!("{name}/{file}")));
         } else {
@@ -407,7 +487,7 @@ async fn removals_beyond_the_memory_limit_are_applied_and_counted_once() {
 
 #[tokio::test]
 async fn a_file_that_is_renamed_while_an_earlier_directory_uploads_is_stored() {
-    struct SlowUpload(std::path::PathBuf);
+    struct SlowUpload(PathBuf);
     impl Progress for SlowUpload {
         fn differs(&self, difference: &Difference) {
             if difference.path == "a/new" {

@@ -9,10 +9,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::{MIB, World, noise, path};
-use crate::local::dir::{LocalDir, Unfinished};
-use crate::local::trash::TRASH;
+use crate::local::arrival::{Arrival, Destination};
+use crate::local::dir::LocalDir;
+use crate::local::disk::{DiskProfile, simulated};
+use crate::local::unfinished::Unfinished;
 use crate::metadata::inode::plain_attrs;
 use crate::types::error::ClientError;
+use crate::types::filter::TRASH;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
 use crate::types::progress::{Progress, Silent, TreeReport};
 
@@ -191,12 +194,15 @@ fn what_is_given_up_leaves_nothing_behind() {
     assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 
     fs::write(dir.path().join("there"), b"old").unwrap();
-    let file = Unfinished::create(open).unwrap();
-    file.write_at(0, b"new").unwrap();
-    let attrs = plain_attrs(0o6755, -1);
-    let refused = file.finish(Path::new("there"), 3, &attrs, false);
-    assert!(matches!(refused, Err(ClientError::Exists { .. })));
-    file.finish(Path::new("there"), 3, &attrs, true).unwrap();
+    let publish = |compared| {
+        let file = Arc::new(Unfinished::create(Arc::clone(&open)).unwrap());
+        file.write_at(0, b"new").unwrap();
+        let destination = Destination { dir: Arc::clone(&open), name: "there".into(), compared };
+        Arrival::file(destination, file, 3, &plain_attrs(0o6755, -1))?.publish()
+    };
+    assert!(matches!(publish(None), Err(ClientError::Exists { .. })));
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    publish(Some(open.seen(OsStr::new("there")).unwrap().state)).unwrap();
     let found = fs::metadata(dir.path().join("there")).unwrap();
     assert_eq!((found.mode() & 0o7777, found.mtime()), (0o755, -1), "setuid is not taken over");
     assert!(fs::read(dir.path().join("there")).unwrap() == b"new");
@@ -244,12 +250,11 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
         [(false, false, 10, 0), (true, false, 5, 5), (true, true, 5, 5)]
     {
         let copy = tempfile::tempdir().unwrap();
-        let at = copy.path().to_owned();
-        let make = move |_| Ok((Arc::new(LocalDir::open(&at)?), folds_case));
+        simulated::mount(copy.path(), DiskProfile { folds_case, ..DiskProfile::POSIX });
         let options = GetOptions { overwrite, ..GetOptions::standard() };
         let silent = Arc::new(Silent);
         let home = path("/ada");
-        let report = world.session.get_tree_into(&home, make, &options, silent).await.unwrap();
+        let report = world.session.get_tree(&home, copy.path(), &options, silent).await.unwrap();
         assert_eq!((report.files, report.failed), (got, failed), "{:?}", report.failures);
         for (name, error) in &report.failures {
             assert!(matches!(error, ClientError::Exists { .. }), "{name}: {error}");
@@ -264,15 +269,6 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
             }
         }
     }
-}
-
-/// The file system of the tests keeps case apart, and trying it out leaves nothing behind.
-#[test]
-fn whether_case_is_folded_is_tried_out() {
-    let dir = tempfile::tempdir().unwrap();
-    let open = Arc::new(LocalDir::open(dir.path()).unwrap());
-    assert!(!open.folds_case().unwrap());
-    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
 }
 
 /// Does something to a file once it is open and before it is read.

@@ -1,41 +1,32 @@
-//! Making one tree like another, in one direction: a local directory like a remote one, or the other way
-//! round. Each name of the source is compared with the target's; what differs is told, and put right
-//! only where that was asked for.
+//! Makes one tree like another, in one direction. Each difference is reported, and applied only if that was requested.
 //!
-//! Memory does not grow with the trees: names are compared a page at a time, and what only the target
-//! has is found by going through the target and asking the source. What is compared, and what follows
-//! from it, is in [`verdict`]; the two directions only fetch the facts and act.
+//! Each entry is selected, skipped or failed. A skipped entry stays as it is on both sides. Only a failure holds back the
+//! removals, which come last.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
 use self::removals::Removals;
-use crate::file::input::Source;
-use crate::file::reader::{Content, FileReader};
-use crate::local::dir::files_in_flight;
-use crate::metadata::inode::Found;
 use crate::session::Session;
+use crate::tree::in_flight::{InFlight, Permit};
 use crate::types::error::ClientError;
 use crate::types::options::SyncOptions;
-use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
+use crate::types::progress::{Difference, FAILURES_MAX, Note, Progress, Step};
 use crate::types::stat::Stat;
 
+mod access;
 pub(crate) mod removals;
+mod remover;
+mod subtree;
 mod to_local;
 mod to_remote;
 
-/// Files under way at a time; the bytes of their chunks are bounded by the session's budget.
+/// Transfers and removals in flight.
 const FILES_IN_FLIGHT: usize = 64;
-/// Files of more than a slot among them.
-const LARGE_IN_FLIGHT: usize = 8;
-const LARGE_BYTES_MIN: u64 = 1 << 20;
-/// In what units disks keep the time of a file.
-const TIME_UNITS_NS: [i64; 5] = [2_000_000_000, 1_000_000_000, 10_000_000, 1000, 100];
 /// How the root of both trees is shown.
 const ROOT: &str = ".";
 /// Of how many directories it is told that they lose most of their names.
@@ -69,6 +60,8 @@ pub struct SyncReport {
     pub bytes: u64,
     /// Where the deleted local files are now.
     pub trash: Option<PathBuf>,
+    /// The same for further file systems, each of which has its own trash.
+    pub further_trashes: Vec<PathBuf>,
     /// Directories of the target that lose more than half of their names, the first [`EMPTIED_MAX`]. A server that hides names
     /// would look like this, and so would a disk that is not mounted.
     pub emptied: Vec<Emptied>,
@@ -78,6 +71,8 @@ pub struct SyncReport {
     pub failed: u64,
     /// Pipes, sockets and devices, which were passed over.
     pub passed_over: u64,
+    /// Other entries that were skipped with a note, such as those that are not shared with the user.
+    pub skipped: u64,
 }
 
 impl SyncReport {
@@ -91,57 +86,6 @@ impl SyncReport {
     }
 }
 
-/// What follows from comparing a name of the source with that of the target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
-    Same,
-    Missing,
-    /// A file here and a directory there, or the like.
-    OtherKind,
-    Content(&'static str),
-    Attributes(&'static str),
-}
-
-/// Compares two names. `same_content` is what reading both of them told, where that was asked for.
-fn verdict(source: &Stat, target: Option<&Stat>, same_content: Option<bool>) -> Verdict {
-    let Some(target) = target else { return Verdict::Missing };
-    if source.kind != target.kind {
-        return Verdict::OtherKind;
-    }
-    let same_time = is_same_time(source.mtime_ns, target.mtime_ns);
-    let attributes = match (source.mode == target.mode, same_time) {
-        (true, true) => Verdict::Same,
-        (false, _) => Verdict::Attributes("mode"),
-        (true, false) => Verdict::Attributes("time"),
-    };
-    match (source.kind, same_content) {
-        // A link is where it points; its mode means nothing, and not every system keeps its time.
-        (Kind::Symlink, _) if source.target == target.target => Verdict::Same,
-        (Kind::Symlink, _) => Verdict::Content("target"),
-        (Kind::Directory, _) => attributes,
-        _ if source.length != target.length => Verdict::Content("size"),
-        (_, Some(false)) => Verdict::Content("content"),
-        (_, Some(true)) => attributes,
-        (_, None) if !same_time => Verdict::Content("time"),
-        (_, None) => attributes,
-    }
-}
-
-/// Whether two times are one, as far as both disks can tell: FAT keeps every other second, exFAT a hundredth, others a second.
-fn is_same_time(one: i64, other: i64) -> bool {
-    let is_kept_in = |unit: i64| one % unit == 0 || other % unit == 0;
-    let differ = one.abs_diff(other);
-    differ == 0
-        || TIME_UNITS_NS.into_iter().any(|unit| differ < unit.unsigned_abs() && is_kept_in(unit))
-}
-
-/// Whether only reading can tell that two names are the same.
-fn needs_reading(source: &Stat, target: Option<&Stat>, options: &SyncOptions) -> bool {
-    options.compare_content
-        && source.kind == Kind::File
-        && target.is_some_and(|it| it.kind == Kind::File && it.length == source.length)
-}
-
 /// What has another kind there stays, unless deleting was allowed.
 fn in_the_way(target: &Stat) -> ClientError {
     let what = match target.kind {
@@ -153,9 +97,9 @@ fn in_the_way(target: &Stat) -> ClientError {
     ClientError::Exists { what: format!("{what} with this name") }
 }
 
-/// Something that the user sees in a shared directory and cannot open.
-fn not_shared() -> ClientError {
-    ClientError::Denied { what: "it is not shared with you".to_owned() }
+/// A difference that transfers no content.
+fn difference(step: Step, path: impl Into<String>, kind: Kind) -> Difference {
+    Difference { step, path: path.into(), kind, bytes: 0, is_newer: false }
 }
 
 impl Session {
@@ -183,31 +127,6 @@ impl Session {
         let pass = Pass::new(&self.snapshot(remote).await?, options, progress);
         to_local::run(pass, self, remote, local).await
     }
-
-    /// Whether a remote file has the content of a local one. Both are read up to the first difference.
-    async fn has_content_of(
-        &self,
-        found: &Found,
-        shown: &str,
-        local: Source,
-    ) -> Result<bool, ClientError> {
-        let content = Content::current(self, found, shown)?;
-        let length = content.length;
-        if local.length() != Some(length) {
-            return Ok(false);
-        }
-        let mut reader = FileReader::new(self, content, 0, length);
-        let mut offset = 0;
-        while let Some(theirs) = reader.next().await? {
-            match local.read_off(offset, theirs.len()).await {
-                Ok(ours) if ours == *theirs => {}
-                Ok(_) | Err(ClientError::SourceChanged { .. }) => return Ok(false),
-                Err(error) => return Err(error),
-            }
-            offset += u64::try_from(theirs.len()).unwrap_or(u64::MAX);
-        }
-        Ok(true)
-    }
 }
 
 type Finished = (Difference, Result<(), ClientError>);
@@ -217,8 +136,7 @@ struct Pass {
     session: Session,
     options: SyncOptions,
     progress: Arc<dyn Progress>,
-    files: Arc<Semaphore>,
-    large: Arc<Semaphore>,
+    in_flight: InFlight,
     report: SyncReport,
     tasks: JoinSet<Finished>,
     fatal: Option<ClientError>,
@@ -233,8 +151,7 @@ impl Pass {
             session: session.clone(),
             options: options.clone(),
             progress,
-            files: Arc::new(Semaphore::new(files_in_flight(FILES_IN_FLIGHT))),
-            large: Arc::new(Semaphore::new(LARGE_IN_FLIGHT)),
+            in_flight: InFlight::new(FILES_IN_FLIGHT),
             report: SyncReport::default(),
             tasks: JoinSet::new(),
             fatal: None,
@@ -243,49 +160,56 @@ impl Pass {
         }
     }
 
-    /// Tells of a difference, and puts it right beside others where that was asked for.
-    async fn settle(
+    /// Reports a difference and, unless this is a preview, starts the work that applies it.
+    async fn settle<F>(
         &mut self,
         difference: Difference,
-        work: impl Future<Output = Result<(), ClientError>> + Send + 'static,
-    ) -> Result<(), ClientError> {
+        work: impl FnOnce(Permit) -> F,
+    ) -> Result<(), ClientError>
+    where
+        F: Future<Output = Result<(), ClientError>> + Send + 'static,
+    {
         self.progress.differs(&difference);
         if !self.options.apply {
             self.count((difference, Ok(())));
             return Ok(());
         }
-        let room = self.room(difference.bytes).await?;
-        self.tasks.spawn(async move {
-            let done = work.await;
-            drop(room);
-            (difference, done)
-        });
+        let work = work(self.in_flight.admit(difference.bytes).await?);
+        self.tasks.spawn(async move { (difference, work.await) });
         Ok(())
     }
 
-    /// As [`Self::settle`], for what the next steps need: they wait for it. Whether it is done.
-    async fn settle_now(
+    /// The same for work that later steps depend on. Returns its result; none in a preview.
+    async fn settle_now<T>(
         &mut self,
         difference: Difference,
-        work: impl Future<Output = Result<(), ClientError>>,
-    ) -> Result<bool, ClientError> {
+        work: impl Future<Output = Result<T, ClientError>>,
+    ) -> Result<Option<T>, ClientError> {
         self.progress.differs(&difference);
-        let done = if self.options.apply { work.await } else { Ok(()) };
-        let well = done.is_ok();
-        self.count((difference, done));
-        self.reap()?;
-        Ok(well)
+        let done = if self.options.apply { Some(work.await?) } else { None };
+        self.count((difference, Ok(())));
+        Ok(done)
     }
 
-    /// Waits until another file may be under way.
-    async fn room(&mut self, bytes: u64) -> Result<Vec<OwnedSemaphorePermit>, ClientError> {
-        let mut room = Vec::new();
-        let large = (bytes >= LARGE_BYTES_MIN).then(|| Arc::clone(&self.large));
-        for semaphore in [Some(Arc::clone(&self.files)), large].into_iter().flatten() {
-            room.push(semaphore.acquire_owned().await.map_err(|_| ClientError::Stopped)?);
+    /// Notes an entry that stays as it is.
+    fn skip(&mut self, path: &str, note: Note) {
+        if self.first_walk.is_none() {
+            self.progress.noted(path, note);
+            match note {
+                Note::PassedOver => self.report.passed_over += 1,
+                _ => self.report.skipped += 1,
+            }
         }
-        self.reap()?;
-        Ok(room)
+    }
+
+    /// Records the outcome of a step of the walk. Fails only if the whole sync must end.
+    fn record<T>(
+        &mut self,
+        path: &str,
+        outcome: Result<T, ClientError>,
+    ) -> Result<Option<T>, ClientError> {
+        let outcome = outcome.map_err(|error| self.fail(path.to_owned(), error)).ok();
+        self.reap().map(|()| outcome)
     }
 
     /// Counts what is done. A failure that every other name would meet as well ends the walk.
@@ -345,71 +269,10 @@ impl Pass {
         }
         self.session.save_marks().await?;
         Ok(match self.first_walk {
-            Some(SyncReport { unchanged, passed_over, emptied, .. }) => {
-                SyncReport { unchanged, passed_over, emptied, ..self.report }
+            Some(SyncReport { unchanged, emptied, .. }) => {
+                SyncReport { unchanged, emptied, ..self.report }
             }
             None => self.report,
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn stat(kind: Kind, mode: u32, mtime_ns: i64, length: u64) -> Stat {
-        let (inode, class, target, etag) = (None, None, None, None);
-        Stat {
-            inode,
-            kind,
-            mode,
-            mtime_ns,
-            length,
-            version: 0,
-            class,
-            target,
-            etag,
-            has_access_list: false,
-            is_restricted: false,
-        }
-    }
-
-    #[test]
-    fn what_follows_from_a_comparison() {
-        let file = stat(Kind::File, 0o644, 5, 10);
-        let rows: &[(Stat, Option<bool>, Verdict)] = &[
-            (file.clone(), None, Verdict::Same),
-            (file.clone(), Some(true), Verdict::Same),
-            (file.clone(), Some(false), Verdict::Content("content")),
-            (Stat { length: 11, ..file.clone() }, None, Verdict::Content("size")),
-            (Stat { mtime_ns: 6, ..file.clone() }, None, Verdict::Content("time")),
-            (Stat { mtime_ns: 6, ..file.clone() }, Some(true), Verdict::Attributes("time")),
-            (Stat { mode: 0o600, ..file.clone() }, None, Verdict::Attributes("mode")),
-            (stat(Kind::Directory, 0o644, 5, 10), None, Verdict::OtherKind),
-        ];
-        for (target, same_content, expected) in rows {
-            assert_eq!(verdict(&file, Some(target), *same_content), *expected, "{target:?}");
-        }
-        assert_eq!(verdict(&file, None, None), Verdict::Missing);
-        let link = |to: &str| Stat { target: Some(to.into()), ..stat(Kind::Symlink, 0o777, 1, 1) };
-        let later = Stat { mtime_ns: 9, mode: 0, ..link("a") };
-        assert_eq!(verdict(&link("a"), Some(&later), None), Verdict::Same);
-        assert_eq!(verdict(&link("a"), Some(&link("b")), None), Verdict::Content("target"));
-        // A disk that keeps whole seconds gives another time back than it got, and it is the same file.
-        let precise = Stat { mtime_ns: 1_700_000_001_234_567_891, ..file.clone() };
-        for (kept, expected) in [
-            (1_700_000_001_000_000_000, Verdict::Same),
-            (1_700_000_000_000_000_000, Verdict::Same),
-            (1_700_000_001_230_000_000, Verdict::Same),
-            (1_699_999_999_000_000_000, Verdict::Content("time")),
-            (1_700_000_001_234_567_000, Verdict::Same),
-            (1_700_000_001_234_000_001, Verdict::Content("time")),
-        ] {
-            let coarse = Stat { mtime_ns: kept, ..file.clone() };
-            assert_eq!(verdict(&precise, Some(&coarse), None), expected, "{kept}");
-        }
-        let directory = stat(Kind::Directory, 0o755, 1, 0);
-        let target = Stat { mtime_ns: 3_000_000_001, ..directory.clone() };
-        assert_eq!(verdict(&directory, Some(&target), None), Verdict::Attributes("time"));
     }
 }

@@ -1,10 +1,9 @@
 //! What of a tree is left out: names that somebody excludes, and other file systems.
 
 use std::ffi::OsStr;
-use std::fs::Metadata;
-use std::os::unix::fs::MetadataExt;
 
 use glob::{MatchOptions, Pattern};
+use unicode_normalization::UnicodeNormalization;
 
 use crate::types::error::ClientError;
 
@@ -37,7 +36,8 @@ impl Selection {
     pub fn without(excluded: &[String], one_file_system: bool) -> Result<Self, ClientError> {
         let mut selection = Self { one_file_system, ..Self::all() };
         for text in excluded {
-            let text = text.trim_end_matches('/');
+            // Names are matched in NFC.
+            let text: String = text.trim_end_matches('/').nfc().collect();
             let pattern = Pattern::new(text.trim_start_matches('/')).map_err(|error| {
                 let what = format!("invalid pattern {text}: {error}");
                 ClientError::Invalid { what }
@@ -49,9 +49,11 @@ impl Selection {
         Ok(selection)
     }
 
-    /// Whether a name is taken, if the directory `above` it is: a path below the top of the tree.
+    /// Whether a name in NFC is selected, given that the directory `above` it is. Reserved names never are.
     pub(crate) fn takes(&self, above: &str, name: &str) -> bool {
-        if self.names.iter().any(|pattern| pattern.matches_with(name, BELOW)) {
+        if is_reserved(OsStr::new(name))
+            || self.names.iter().any(|pattern| pattern.matches_with(name, BELOW))
+        {
             return false;
         }
         if self.paths.is_empty() {
@@ -61,15 +63,23 @@ impl Selection {
         !self.paths.iter().any(|pattern| pattern.matches_with(&path, BELOW))
     }
 
-    /// Whether what is in a directory is taken, where the top of the tree is on this device.
-    pub(crate) fn enters(&self, directory: &Metadata, top: u64) -> bool {
-        !self.one_file_system || directory.dev() == top
+    /// Whether the content of a directory on `device` is selected, given the device of its parent.
+    pub(crate) const fn enters(&self, device: u64, parent_device: u64) -> bool {
+        !self.one_file_system || device == parent_device
     }
 }
 
 /// A path below the root.
 pub(crate) fn below(above: &str, name: &str) -> String {
     if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
+}
+
+/// The directory in which a sync keeps the local files that it deletes.
+pub(crate) const TRASH: &str = ".coffer-trash";
+
+/// Whether a name is that of the local trash or of an unfinished download, and so not the user's.
+pub(crate) fn is_reserved(name: &OsStr) -> bool {
+    name == TRASH || is_spare(name)
 }
 
 pub(crate) const SPARE_PREFIX: &str = ".coffer-";
@@ -94,6 +104,7 @@ mod tests {
         let rows: &[(&str, &[&str], &[&str])] = &[
             ("*.o", &["a.o", "deep/er/b.o", ".o"], &["a.c", "a.o/x"]),
             ("node_modules/", &["node_modules", "app/node_modules"], &["node_modules2"]),
+            ("Cafe\u{301}", &["Caf\u{e9}"], &["Cafe"]),
             ("/build", &["build"], &["app/build"]),
             ("docs/*.tmp", &["docs/a.tmp"], &["docs/deep/a.tmp", "a.tmp"]),
             ("docs/**/*.tmp", &["docs/a.tmp", "docs/deep/er/a.tmp"], &["a.tmp"]),

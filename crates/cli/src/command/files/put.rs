@@ -62,12 +62,17 @@ impl Put {
         let target = into_directory(&self.target, self.sources.len());
         let put = async |session: &Session| {
             // As `mkdir -p`: what comes first must not decide whether the others find it.
+            let mut pinned = None;
             if self.recursive && target.ends_with('/') {
                 let directory = path(&target)?;
                 if directory.split().is_some() {
                     session.mkdir(&directory, true).await?;
+                    // A later source must not create it again, without its access list.
+                    let inode = session.stat(&directory).await?.inode;
+                    pinned = inode.map(|inode| session.within(&directory, inode));
                 }
             }
+            let session = pinned.as_ref().unwrap_or(session);
             let one = async |source: &PathBuf| {
                 let way = Way { source, target: &target };
                 if self.recursive && !way.is_single() {

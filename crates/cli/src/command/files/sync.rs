@@ -152,7 +152,7 @@ fn sum_text(report: &SyncReport, applied: bool) -> String {
             let mut text = format!(
                 "{added} added, {changed} changed, {deleted} deleted, {unchanged} unchanged; {moved} transferred"
             );
-            if let Some(trash) = &report.trash {
+            for trash in report.trash.iter().chain(&report.further_trashes) {
                 text += &format!("\ndeleted files are kept for 30 days in {}", trash.display());
             }
             text
@@ -239,7 +239,9 @@ impl Sync {
             "bytes": report.bytes,
             "failed": report.failed,
             "passed_over": report.passed_over,
+            "skipped": report.skipped,
             "trash": report.trash.as_ref().map(|trash| trash.display().to_string()),
+            "further_trashes": Vec::from_iter(report.further_trashes.iter().map(|trash| trash.display().to_string())),
             "emptied": emptied,
         });
         if let Some(warning) = emptied_text(&report, &direction) {

@@ -12,7 +12,7 @@ use super::history::History;
 use super::model::{GROUPS, Id, List, Name, Path, Place, State, USERS, join, show};
 use super::predict::Expect;
 use super::runner::{Failure, judge};
-use crate::local::trash::TRASH;
+use crate::types::filter::TRASH;
 use crate::{ClientError, Moment, Session};
 
 pub(super) struct Checks<'a> {

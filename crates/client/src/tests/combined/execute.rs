@@ -204,9 +204,14 @@ impl Cluster {
             }
             Operation::Pull(path) => {
                 let (path, local) = (remote(path), self.pulled());
-                worst(
-                    session.sync_to_local(&path, &local, &mirror, Arc::new(Silent)).await?.failures,
-                )
+                let report =
+                    session.sync_to_local(&path, &local, &mirror, Arc::new(Silent)).await?;
+                worst(report.failures)?;
+                // The model expects an incomplete copy if the user cannot open every item.
+                match report.skipped {
+                    0 => Ok(()),
+                    _ => Err(ClientError::Denied { what: path.to_string() }),
+                }
             }
             Operation::Publish(path) => {
                 let options = PublishOptions { replace: true, ..PublishOptions::default() };

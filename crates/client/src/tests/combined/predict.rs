@@ -296,7 +296,7 @@ impl Change<'_> {
         {
             return Some(Expect::Unspecified);
         }
-        let mut kept = vec![root];
+        let (mut kept, mut updated) = (vec![root], self.state.clone());
         for (index, file) in files.iter().enumerate() {
             let mut at = root;
             for (depth, name) in file.iter().enumerate() {
@@ -306,6 +306,17 @@ impl Change<'_> {
                 kept.push(at);
             }
             self.state.write(at, step.content(index).into());
+            if updated.subtree(root).contains(&at) {
+                updated.write(at, step.content(index).into());
+            }
+        }
+        // While the source lacks a restricted or shared item, only existing files change.
+        let is_protected =
+            |list: &List| list.restricted || list.members.keys().any(|who| *who != path[0]);
+        let mut missing = updated.subtree(root).into_iter().filter(|id| !kept.contains(id));
+        if missing.any(|id| updated.list(id).is_some_and(is_protected)) {
+            self.state = updated;
+            return Some(Expect::Partial);
         }
         self.keep_only(&kept);
         Some(Expect::Success)

@@ -1,0 +1,242 @@
+//! Makes finished downloads durable: flush the data, check the destination, rename, flush the directory. After a power cut,
+//! a name therefore holds its previous content or the complete new content.
+//!
+//! A flush costs about the same for one file as for hundreds, so a large batch flushes its file system once before the renames
+//! and once after them. A small batch flushes each file, and so does not wait for other programs' data.
+//!
+//! All functions block.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::os::fd::{AsFd, BorrowedFd};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coffer_crypto::content::Attrs;
+use rustix::fs::{fsync, syncfs};
+use rustix::io::Errno;
+
+use crate::local::dir::{EntryState, LocalDir, MODE_MASK};
+use crate::local::unfinished::{Spare, Unfinished};
+use crate::local::xattrs;
+use crate::types::error::ClientError;
+
+/// The most files or directories of a batch that are flushed one by one.
+const FLUSHED_SINGLY_MAX: usize = 16;
+
+/// The name that a download is to get.
+pub(crate) struct Destination {
+    pub(crate) dir: Arc<LocalDir>,
+    pub(crate) name: OsString,
+    /// The entry that it may replace. Without one, the name must be free.
+    pub(crate) compared: Option<EntryState>,
+}
+
+impl Destination {
+    fn path(&self) -> PathBuf {
+        self.dir.path().join(&self.name)
+    }
+}
+
+/// A complete entry that is not yet durable.
+pub(crate) struct Arrival {
+    destination: Destination,
+    entry: Entry,
+}
+
+enum Entry {
+    File {
+        file: Arc<Unfinished>,
+        is_flushed: bool,
+    },
+    Symlink(Spare),
+    /// It has its name already.
+    Directory,
+}
+
+impl Arrival {
+    /// Gives a completely written file its length and attributes.
+    pub(crate) fn file(
+        destination: Destination,
+        file: Arc<Unfinished>,
+        length: u64,
+        attrs: &Attrs,
+    ) -> Result<Self, ClientError> {
+        let (path, mode) = (destination.path(), attrs.mode.bits() & MODE_MASK);
+        xattrs::write(&file.file, &path, &attrs.xattrs);
+        file.file.set_len(length).map_err(|error| ClientError::local("size", &path, error))?;
+        destination.dir.set_mode_and_time(file.file.as_fd(), &path, Some(mode), attrs.mtime_ns)?;
+        Ok(Self { destination, entry: Entry::File { file, is_flushed: false } })
+    }
+
+    /// Creates a symbolic link, which is never followed.
+    pub(crate) fn symlink(
+        destination: Destination,
+        target: &OsStr,
+        mtime_ns: i64,
+    ) -> Result<Self, ClientError> {
+        let spare = Spare::symlink(Arc::clone(&destination.dir), target, mtime_ns)
+            .map_err(|error| ClientError::local("create symlink", &destination.path(), error))?;
+        Ok(Self { destination, entry: Entry::Symlink(spare) })
+    }
+
+    /// A directory that was just created in `dir`.
+    pub(crate) const fn directory(dir: Arc<LocalDir>, name: OsString) -> Self {
+        Self { destination: Destination { dir, name, compared: None }, entry: Entry::Directory }
+    }
+
+    /// Flushes this file's data, unless that has been done.
+    pub(crate) fn flush(&mut self) -> Result<(), ClientError> {
+        self.flush_with(&flush)
+    }
+
+    fn flush_with(&mut self, flush: &impl Flush) -> Result<(), ClientError> {
+        if let Entry::File { file, is_flushed } = &mut self.entry
+            && !*is_flushed
+        {
+            flush(Scope::File, file.file.as_fd())
+                .map_err(|error| ClientError::local("write", &self.destination.path(), error))?;
+            *is_flushed = true;
+        }
+        Ok(())
+    }
+
+    /// Makes this entry durable under its name.
+    pub(crate) fn publish(self) -> Result<(), ClientError> {
+        publish_all(vec![self]).into_iter().collect()
+    }
+
+    fn unflushed(&self) -> Option<&Unfinished> {
+        match &self.entry {
+            Entry::File { file, is_flushed: false } => Some(file),
+            _ => None,
+        }
+    }
+
+    /// Returns the directory that must be flushed next.
+    fn take_name(self) -> Result<Arc<LocalDir>, ClientError> {
+        let Destination { dir, name, compared } = self.destination;
+        let spare = match &self.entry {
+            Entry::File { file, .. } => &file.spare,
+            Entry::Symlink(spare) => spare,
+            Entry::Directory => return Ok(dir),
+        };
+        dir.rename(spare.name(), &name, compared)?;
+        spare.keep();
+        Ok(dir)
+    }
+}
+
+/// Makes entries of one file system durable under their names, and returns the result of each.
+pub(crate) fn publish_all(batch: Vec<Arrival>) -> Vec<Result<(), ClientError>> {
+    publish_with(batch, &flush)
+}
+
+fn publish_with(batch: Vec<Arrival>, flush: &impl Flush) -> Vec<Result<(), ClientError>> {
+    let Some(any) = batch.first().map(|first| Arc::clone(&first.destination.dir)) else {
+        return Vec::new();
+    };
+    let is_worth_syncfs = |count| count > FLUSHED_SINGLY_MAX && any.disk().flushes_together;
+
+    // syncfs reports the write errors since its descriptor was opened, so it is called on the oldest. After an error, flushing
+    // each file shows which were affected.
+    let unflushed = || batch.iter().filter_map(Arrival::unflushed);
+    let oldest = unflushed().min_by_key(|file| file.opened);
+    let is_flushed = is_worth_syncfs(unflushed().count())
+        && oldest.is_some_and(|oldest| flush(Scope::FileSystem, oldest.file.as_fd()).is_ok());
+    let mut batch: Vec<_> = batch.into_iter().map(|arrival| (Ok(()), arrival)).collect();
+    if !is_flushed {
+        batch.iter_mut().for_each(|(flushed, arrival)| *flushed = arrival.flush_with(flush));
+    }
+
+    // The commit point of each entry.
+    let named: Vec<_> = batch
+        .into_iter()
+        .map(|(flushed, arrival)| flushed.and_then(|()| arrival.take_name()))
+        .collect();
+
+    let dirs: BTreeMap<_, _> = named.iter().flatten().map(|dir| (dir.path(), dir)).collect();
+    let is_flushed = is_worth_syncfs(dirs.len()) && flush(Scope::FileSystem, any.as_fd()).is_ok();
+    let failed: BTreeMap<_, _> = dirs
+        .into_iter()
+        .filter(|_| !is_flushed)
+        .filter_map(|(path, dir)| Some((path, flush(Scope::File, dir.as_fd()).err()?)))
+        .collect();
+    let outcome = |named: &Result<Arc<LocalDir>, ClientError>| {
+        let path = named.as_ref().map_err(Clone::clone)?.path();
+        failed.get(path).map_or(Ok(()), |error| Err(ClientError::local("write", path, *error)))
+    };
+    named.iter().map(outcome).collect()
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Scope {
+    File,
+    FileSystem,
+}
+
+/// [`flush`], or a test's substitute.
+trait Flush: Fn(Scope, BorrowedFd<'_>) -> Result<(), Errno> {}
+
+impl<F: Fn(Scope, BorrowedFd<'_>) -> Result<(), Errno>> Flush for F {}
+
+fn flush(scope: Scope, file: BorrowedFd<'_>) -> Result<(), Errno> {
+    if scope == Scope::FileSystem {
+        return syncfs(file);
+    }
+    match fsync(file) {
+        // Some network and FUSE file systems offer no flush, above all for directories.
+        Err(Errno::INVAL | Errno::NOSYS | Errno::NOTSUP) => Ok(()),
+        flushed => flushed,
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use std::cell::RefCell;
+    use std::fs;
+
+    use coffer_crypto::content::{Mode, Xattrs};
+
+    use super::*;
+    use crate::local::disk::{DiskProfile, simulated};
+    use crate::types::filter::is_spare;
+
+    /// Publishes files while the first `failures` flushes fail. Gives each flush with the number of files that had their names
+    /// by then, and the number of successes.
+    fn publish(count: usize, disk: DiskProfile, failures: usize) -> (Vec<(Scope, usize)>, usize) {
+        let place = tempfile::tempdir().unwrap();
+        simulated::mount(place.path(), disk);
+        let dir = Arc::new(LocalDir::open(place.path()).unwrap());
+        let attrs = Attrs { mode: Mode::from_bits(0o644), mtime_ns: 0, xattrs: Xattrs::default() };
+        let arrival = |number: usize| {
+            let file = Arc::new(Unfinished::create(Arc::clone(&dir)).unwrap());
+            let (dir, name) = (Arc::clone(&dir), number.to_string().into());
+            Arrival::file(Destination { dir, name, compared: None }, file, 1, &attrs).unwrap()
+        };
+        let flushes = RefCell::new(Vec::new());
+        let flush = |scope: Scope, _: BorrowedFd<'_>| {
+            let named = dir.names().unwrap().flatten().filter(|name| !is_spare(name)).count();
+            flushes.borrow_mut().push((scope, named));
+            if flushes.borrow().len() <= failures { Err(Errno::IO) } else { Ok(()) }
+        };
+        let published = publish_with((0..count).map(arrival).collect(), &flush);
+        let succeeded = published.iter().flatten().count();
+        assert_eq!(fs::read_dir(place.path()).unwrap().count(), succeeded);
+        (flushes.into_inner(), succeeded)
+    }
+
+    /// Proves S10 of docs/semantics.md.
+    #[test]
+    fn data_is_flushed_before_it_is_named_and_the_directory_afterwards() {
+        let (file, all, posix) = (Scope::File, Scope::FileSystem, DiskProfile::POSIX);
+        assert_eq!(publish(2, posix, 0), (vec![(file, 0), (file, 0), (file, 2)], 2));
+        assert_eq!(publish(20, posix, 0), (vec![(all, 0), (file, 20)], 20));
+        let singly = |named| [vec![(file, 0); 20], vec![(file, named)]].concat();
+        let fuse = DiskProfile { flushes_together: false, ..posix };
+        assert_eq!(publish(20, fuse, 0), (singly(20), 20));
+        // A file that cannot be flushed gets no name.
+        assert_eq!(publish(20, posix, 2), ([vec![(all, 0)], singly(19)].concat(), 19));
+    }
+}

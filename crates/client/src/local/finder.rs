@@ -1,0 +1,82 @@
+//! Finds the local entry that a remote path stands for, as the disk is at that moment. The names of the directories on the last
+//! path are kept while those are unchanged, so that many lookups in one directory read it once.
+
+use std::ffi::OsString;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use coffer_model::object::Kind;
+
+use crate::local::dir::{EntryState, LocalDir, Seen};
+use crate::local::pairing::LocalNames;
+use crate::types::error::ClientError;
+
+/// How long names are kept. Coarse timestamps can hide a change to their directory.
+const FRESH_FOR: Duration = Duration::from_secs(1);
+
+pub(crate) struct Finder {
+    root: Arc<LocalDir>,
+    levels: Vec<Level>,
+}
+
+struct Level {
+    dir: Arc<LocalDir>,
+    state: EntryState,
+    names: LocalNames,
+    read: Instant,
+}
+
+/// How far a path leads.
+pub(crate) struct Reach {
+    /// The last entry that exists, which may be the root.
+    pub(crate) last: Seen,
+    /// How many names at the end of the path do not exist.
+    pub(crate) missing: usize,
+}
+
+impl Reach {
+    /// The kind of the entry at the whole path.
+    pub(crate) fn kind(&self) -> Option<Kind> {
+        (self.missing == 0).then_some(self.last.stat.kind)
+    }
+}
+
+impl Finder {
+    pub(crate) const fn new(root: Arc<LocalDir>) -> Self {
+        Self { root, levels: Vec::new() }
+    }
+
+    /// Follows a relative path of remote names. Blocks.
+    pub(crate) fn follow(&mut self, path: &str) -> Result<Reach, ClientError> {
+        let mut reach = Reach { last: self.root.itself()?, missing: path.split('/').count() };
+        let (mut parent, mut spelling) = (Arc::clone(&self.root), OsString::new());
+        for (depth, name) in path.split('/').enumerate() {
+            if reach.last.stat.kind != Kind::Directory {
+                break;
+            }
+            let is_current = self.levels.get(depth).is_some_and(|level| {
+                level.state == reach.last.state
+                    && level.dir.path() == parent.path().join(&spelling)
+                    && level.read.elapsed() < FRESH_FOR
+            });
+            if !is_current {
+                let dir = if depth == 0 { parent } else { Arc::new(parent.enter(&spelling)?) };
+                let names = LocalNames::read(&dir)?;
+                self.levels.truncate(depth);
+                self.levels.push(Level {
+                    dir,
+                    state: reach.last.state,
+                    names,
+                    read: Instant::now(),
+                });
+            }
+            let level = &self.levels[depth];
+            let remote = name.parse().map_err(|why| ClientError::invalid_name(name, why))?;
+            let Some(local) = level.names.find(&remote) else { break };
+            let Some(last) = level.dir.look(&local.spelling)? else { break };
+            reach = Reach { last, missing: reach.missing - 1 };
+            (parent, spelling) = (Arc::clone(&level.dir), local.spelling);
+        }
+        Ok(reach)
+    }
+}

@@ -1,0 +1,168 @@
+//! The one comparison of a local entry with a remote one. What the local disk cannot store is never a difference.
+
+use coffer_model::object::Kind;
+
+use crate::file::input::Source;
+use crate::file::reader::{Content, FileReader};
+use crate::local::dir::MODE_MASK;
+use crate::local::disk::DiskProfile;
+use crate::metadata::inode::Found;
+use crate::session::Session;
+use crate::types::error::ClientError;
+use crate::types::stat::Stat;
+
+/// Times this close may be one time that passed through a coarser disk or an archive.
+const CLOSE_TIMES_NS: u64 = 2_000_000_000;
+
+/// How the target differs from the source.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Same,
+    Missing,
+    /// A file on one side and a directory on the other, or the like.
+    OtherKind,
+    Content(&'static str),
+    Attributes(&'static str),
+}
+
+/// The rules for the entries of one disk.
+#[derive(Clone, Copy)]
+pub(super) struct Comparison {
+    disk: DiskProfile,
+    /// The mode bits that the target takes from the source.
+    mode_mask: u32,
+}
+
+impl Comparison {
+    pub(super) const fn for_upload(disk: DiskProfile) -> Self {
+        Self { disk, mode_mask: if disk.keeps_modes { 0o7777 } else { 0 } }
+    }
+
+    pub(super) const fn for_download(disk: DiskProfile) -> Self {
+        Self { disk, mode_mask: if disk.keeps_modes { MODE_MASK } else { 0 } }
+    }
+
+    pub(super) const fn is_same_mode(self, local: &Stat, remote: &Stat) -> bool {
+        (local.mode ^ remote.mode) & self.mode_mask == 0
+    }
+
+    pub(super) const fn is_same_time(self, local: &Stat, remote: &Stat) -> bool {
+        self.disk.is_same_time(local.mtime_ns, remote.mtime_ns)
+    }
+
+    /// Compares two entries, and reads both if `checksum` asks for it or their times leave doubt. `open` gives the local content.
+    pub(super) async fn compare(
+        self,
+        session: &Session,
+        (local, open): (&Stat, impl Future<Output = Result<Source, ClientError>>),
+        (remote, found): (&Stat, &Found),
+        checksum: bool,
+    ) -> Result<Verdict, ClientError> {
+        let is_in_doubt = !self.is_same_time(local, remote)
+            && local.mtime_ns.abs_diff(remote.mtime_ns) <= CLOSE_TIMES_NS;
+        let may_be_equal =
+            (local.kind, remote.kind, local.length) == (Kind::File, Kind::File, remote.length);
+        let same_content = match may_be_equal && (checksum || is_in_doubt) {
+            true => Some(Box::pin(has_content(session, found, open.await?)).await?),
+            false => None,
+        };
+        Ok(self.verdict(local, remote, same_content))
+    }
+
+    /// Compares two entries by their attributes, and by their content if that was read.
+    pub(super) fn verdict(
+        self,
+        local: &Stat,
+        remote: &Stat,
+        same_content: Option<bool>,
+    ) -> Verdict {
+        if local.kind != remote.kind {
+            return Verdict::OtherKind;
+        }
+        let same_time = self.is_same_time(local, remote);
+        let attributes = match (self.is_same_mode(local, remote), same_time) {
+            (true, true) => Verdict::Same,
+            (false, _) => Verdict::Attributes("mode"),
+            (true, false) => Verdict::Attributes("time"),
+        };
+        match (local.kind, same_content) {
+            // The mode of a link means nothing, and not every system keeps its time.
+            (Kind::Symlink, _) if local.target == remote.target => Verdict::Same,
+            (Kind::Symlink, _) => Verdict::Content("target"),
+            (Kind::Directory, _) => attributes,
+            _ if local.length != remote.length => Verdict::Content("size"),
+            (_, Some(false)) => Verdict::Content("content"),
+            (_, None) if !same_time => Verdict::Content("time"),
+            _ => attributes,
+        }
+    }
+}
+
+/// Whether a remote file has the content of a local one. Both are read up to the first difference.
+async fn has_content(session: &Session, found: &Found, local: Source) -> Result<bool, ClientError> {
+    let content = Content::current(session, found, found.name.as_str())?;
+    let length = content.length;
+    if local.length() != Some(length) {
+        return Ok(false);
+    }
+    let mut reader = FileReader::new(session, content, 0, length);
+    let mut offset = 0;
+    while let Some(theirs) = reader.next().await? {
+        match local.read_off(offset, theirs.len()).await {
+            Ok(ours) if ours == *theirs => {}
+            Ok(_) | Err(ClientError::SourceChanged { .. }) => return Ok(false),
+            Err(error) => return Err(error),
+        }
+        offset += u64::try_from(theirs.len()).unwrap_or(u64::MAX);
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+    use crate::local::dir::LocalDir;
+
+    #[test]
+    fn only_what_the_disk_can_store_differs() {
+        use Verdict::{Attributes, Content, OtherKind, Same};
+        const SECOND: i64 = 1_000_000_000;
+        let any = LocalDir::open(".".as_ref()).unwrap().itself().unwrap().stat;
+        let stat =
+            |kind, mode, mtime_ns, length| Stat { kind, mode, mtime_ns, length, ..any.clone() };
+        let file = |mode, mtime_ns| stat(Kind::File, mode, mtime_ns, 10);
+        let directory = |mode, mtime_ns| stat(Kind::Directory, mode, mtime_ns, 0);
+        let link =
+            |to: &str, time| Stat { target: Some(to.into()), ..stat(Kind::Symlink, 0, time, 1) };
+        let (up, down) = (
+            Comparison::for_upload(DiskProfile::POSIX),
+            Comparison::for_download(DiskProfile::POSIX),
+        );
+        let fat = Comparison::for_upload(DiskProfile::FAT);
+        let rows = [
+            (up, file(0o644, 5), file(0o644, 5), None, Same),
+            (up, file(0o644, 5), file(0o644, 5), Some(true), Same),
+            (up, file(0o644, 5), file(0o644, 5), Some(false), Content("content")),
+            (up, file(0o644, 5), stat(Kind::File, 0o644, 5, 11), None, Content("size")),
+            (up, file(0o644, 5), file(0o644, 6), None, Content("time")),
+            (up, file(0o644, 5), file(0o644, 6), Some(true), Attributes("time")),
+            (up, file(0o644, 5), file(0o600, 5), None, Attributes("mode")),
+            (up, file(0o644, 5), directory(0o644, 5), None, OtherKind),
+            (up, link("a", 1), link("a", 9), None, Same),
+            (up, link("a", 1), link("b", 1), None, Content("target")),
+            (up, directory(0o755, 1), directory(0o755, 3), None, Attributes("time")),
+            (up, file(0o644, 4 * SECOND), file(0o644, 5 * SECOND), None, Content("time")),
+            (up, directory(0o2775, 1), directory(0o775, 1), None, Attributes("mode")),
+            (down, directory(0o2775, 1), directory(0o775, 1), None, Same),
+            (down, directory(0o775, 1), directory(0o2775, 1), None, Same),
+            (fat, file(0o777, 4 * SECOND), file(0o600, 5 * SECOND + 7), None, Same),
+            (fat, file(0o777, 6 * SECOND), file(0o600, 5 * SECOND + 7), None, Same),
+            (fat, file(0o777, 2 * SECOND), file(0o600, 4 * SECOND), None, Content("time")),
+        ];
+        for (comparison, local, remote, same_content, expected) in rows {
+            let verdict = comparison.verdict(&local, &remote, same_content);
+            assert_eq!(verdict, expected, "{local:?} with {remote:?}");
+        }
+    }
+}

@@ -1,0 +1,201 @@
+//! The steps that change a local tree in a download. Finished files gather in batches, which are made durable together while the
+//! next files are transferred. A directory gets its mode and time when everything in it is done, so a read-only one can be filled.
+
+use std::collections::BTreeMap;
+use std::ffi::{OsStr, OsString};
+use std::mem::take;
+use std::os::unix::ffi::OsStrExt;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use coffer_model::object::Kind;
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::time::{Instant, sleep_until};
+
+use crate::file::reader::Content;
+use crate::file::upload::blocking;
+use crate::local::arrival::{Arrival, Destination, publish_all};
+use crate::local::dir::{EntryState, LocalDir};
+use crate::local::disk::DiskProfile;
+use crate::local::unfinished::forget_unfinished;
+use crate::metadata::inode::Found;
+use crate::session::Session;
+use crate::tree::in_flight::{InFlight, Permit};
+use crate::types::error::ClientError;
+use crate::types::progress::Progress;
+
+/// The pause between batches for each file that may be open: 0.1 s at most, and too short to use up those files.
+const PAUSE_PER_OPEN_FILE: Duration = Duration::from_micros(25);
+/// The first entries are published without a pause, so that a small download does not wait.
+const UNPAUSED_MAX: usize = 64;
+/// A file of this size is flushed by its own task, so that it does not delay a batch.
+const FLUSHED_ALONE_BYTES_MIN: u64 = 8 << 20;
+
+/// A local directory that is being filled. Every step in it holds a reference.
+pub(super) struct Filling {
+    pub(super) dir: Arc<LocalDir>,
+    pub(super) disk: DiskProfile,
+    /// The mode and time that it gets at the end.
+    attributes: Option<(u32, i64)>,
+    parent: Option<Arc<Self>>,
+}
+
+impl Filling {
+    /// Blocks.
+    pub(super) fn begin(
+        dir: LocalDir,
+        attributes: Option<(u32, i64)>,
+        parent: Option<Arc<Self>>,
+    ) -> Result<Arc<Self>, ClientError> {
+        if let Some((mode, _)) = attributes {
+            dir.open_for_filling(mode)?;
+            forget_unfinished(&dir);
+        }
+        Ok(Arc::new(Self { disk: dir.disk(), dir: Arc::new(dir), attributes, parent }))
+    }
+
+    /// Begins to fill a subdirectory, which is created if `is_new` and must exist otherwise.
+    pub(super) async fn subdirectory(
+        self: Arc<Self>,
+        name: OsString,
+        is_new: bool,
+        attributes: Option<(u32, i64)>,
+    ) -> Result<Arc<Self>, ClientError> {
+        blocking(move || {
+            let dir = match is_new.then(|| self.dir.subdirectory(&name)).transpose()? {
+                Some((dir, true)) => dir,
+                Some((dir, false)) => {
+                    return Err(ClientError::Exists { what: dir.path().display().to_string() });
+                }
+                None => self.dir.enter(&name)?,
+            };
+            Self::begin(dir, attributes, Some(self))
+        })
+        .await
+    }
+
+    /// Releases a reference. The last one sets the directory's mode and time, and releases its parent.
+    pub(super) async fn close(self: Arc<Self>) -> Result<(), ClientError> {
+        let Some(first) = Arc::into_inner(self) else { return Ok(()) };
+        blocking(move || {
+            let (mut last, mut closed) = (Some(first), Ok(()));
+            while let Some(filling) = last {
+                if let Some((mode, mtime_ns)) = filling.attributes {
+                    closed = closed.and(filling.dir.set_attributes(mode, mtime_ns));
+                }
+                last = filling.parent.and_then(Arc::into_inner);
+            }
+            closed
+        })
+        .await
+    }
+}
+
+type Waiting = (Arrival, oneshot::Sender<Result<(), ClientError>>);
+
+/// What the downloads of one tree share.
+pub(super) struct Fetcher {
+    session: Session,
+    progress: Arc<dyn Progress>,
+    /// The next batch of each device. Each entry holds a permit.
+    waiting: Mutex<BTreeMap<u64, Vec<Waiting>>>,
+    /// The task that holds this lock publishes the next batch.
+    turn: tokio::sync::Mutex<Turn>,
+    pause: Duration,
+}
+
+struct Turn {
+    previous_end: Instant,
+    published: usize,
+}
+
+impl Fetcher {
+    pub(super) fn new(
+        session: &Session,
+        progress: Arc<dyn Progress>,
+        in_flight: &InFlight,
+    ) -> Self {
+        Self {
+            session: session.clone(),
+            progress,
+            waiting: Mutex::default(),
+            turn: Turn { previous_end: Instant::now(), published: 0 }.into(),
+            pause: PAUSE_PER_OPEN_FILE * u32::try_from(in_flight.open_max).unwrap_or(0),
+        }
+    }
+
+    /// Downloads a file or symbolic link, and returns its length once it is durable. It replaces only the `compared` entry.
+    pub(super) async fn fetch(
+        &self,
+        (found, shown): (&Found, &str),
+        (into, name): (&Filling, OsString),
+        compared: Option<EntryState>,
+        mut permit: Permit,
+    ) -> Result<u64, ClientError> {
+        let content = Content::current(&self.session, found, shown)?;
+        let length = content.length;
+        self.progress.found(1, length);
+        let destination = Destination { dir: Arc::clone(&into.dir), name, compared };
+        let mut arrival = match found.kind() {
+            Kind::File => {
+                self.session.fetch_to(found, content, destination, &*self.progress).await?
+            }
+            Kind::Symlink => {
+                let target = content.inline.as_ref().map(|target| target.to_vec());
+                let target = target.filter(|target| !target.is_empty() && !target.contains(&0));
+                let target =
+                    target.ok_or_else(|| ClientError::tampered("a symlink has no target"))?;
+                let mtime_ns = content.mtime_ns;
+                blocking(move || {
+                    Arrival::symlink(destination, OsStr::from_bytes(&target), mtime_ns)
+                })
+                .await?
+            }
+            _ => return Err(ClientError::Unsupported { what: "a pipe or device".to_owned() }),
+        };
+        if length >= FLUSHED_ALONE_BYTES_MIN || !into.disk.flushes_together {
+            arrival = blocking(move || arrival.flush().map(|()| arrival)).await?;
+        }
+        permit.end_transfer();
+        self.publish(into, arrival).await.map(|()| length)
+    }
+
+    /// Makes a new subdirectory durable.
+    pub(super) async fn flush_directory(
+        &self,
+        (into, name): (&Filling, OsString),
+        mut permit: Permit,
+    ) -> Result<(), ClientError> {
+        permit.end_transfer();
+        self.publish(into, Arrival::directory(Arc::clone(&into.dir), name)).await
+    }
+
+    async fn publish(&self, into: &Filling, arrival: Arrival) -> Result<(), ClientError> {
+        let (reply, mut result) = oneshot::channel();
+        let waiting = || self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        waiting().entry(into.dir.device()).or_default().push((arrival, reply));
+        let mut turn = self.turn.lock().await;
+        match result.try_recv() {
+            Err(TryRecvError::Empty) => {}
+            published => return published.unwrap_or(Err(ClientError::Stopped)),
+        }
+        if turn.published > UNPAUSED_MAX {
+            sleep_until(turn.previous_end + self.pause).await;
+        }
+        let batches = take(&mut *waiting());
+        turn.published += batches.values().map(Vec::len).sum::<usize>();
+        blocking(move || {
+            for batch in batches.into_values() {
+                let (arrivals, replies): (_, Vec<_>) = batch.into_iter().unzip();
+                for (reply, published) in replies.into_iter().zip(publish_all(arrivals)) {
+                    let _ = reply.send(published);
+                }
+            }
+            Ok(())
+        })
+        .await?;
+        turn.previous_end = Instant::now();
+        drop(turn);
+        result.await.unwrap_or(Err(ClientError::Stopped))
+    }
+}

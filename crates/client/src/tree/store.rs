@@ -1,0 +1,222 @@
+//! The steps that change a remote tree in an upload. Each writes into a directory that the walk holds by its inode, so it follows
+//! a rename and fails after a deletion. No step below the top creates a missing parent, which would lack the access list of the original.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coffer_crypto::content::{Attrs, Mode};
+use coffer_crypto::random::write_id;
+use coffer_model::chunk::ChunkClass;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+use coffer_model::op::Rejection;
+use rustix::fs::OFlags;
+
+use crate::file::input::Source;
+use crate::file::upload::{NewContent, Target, blocking};
+use crate::local::disk::DiskProfile;
+use crate::local::xattrs;
+use crate::metadata::commit::PendingOp;
+use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
+use crate::namespace::resolve::Place;
+use crate::session::Session;
+use crate::tree::compare::{Comparison, Verdict};
+use crate::tree::scan::Local;
+use crate::types::error::ClientError;
+use crate::types::progress::{Note, Progress, Tally};
+use crate::types::stat::Stat;
+
+/// The mode of a new directory from a disk without modes.
+const DIRECTORY_MODE: u32 = 0o755;
+
+/// What the uploads of one tree share.
+pub(super) struct Uploader {
+    session: Session,
+    class: Option<ChunkClass>,
+    pub(super) tally: Tally,
+    progress: Arc<dyn Progress>,
+}
+
+/// A directory whose creation has been requested.
+pub(super) struct NewDirectory {
+    parent: Arc<Directory>,
+    at: RemotePath,
+    attributes: (u32, i64),
+    /// None if the parent needs a new key first.
+    requested: Option<(Arc<Directory>, PendingOp)>,
+}
+
+impl Uploader {
+    pub(super) fn new(
+        session: &Session,
+        class: Option<ChunkClass>,
+        progress: Arc<dyn Progress>,
+    ) -> Self {
+        Self { session: session.clone(), class, tally: Tally::default(), progress }
+    }
+
+    /// Stores a file or symbolic link, and returns its length. With `if_etag`, it replaces only that content; an empty one
+    /// requires a free name.
+    pub(super) async fn put_one(
+        &self,
+        local: &Local,
+        target: Target<'_>,
+        if_etag: Option<String>,
+    ) -> Result<u64, ClientError> {
+        let source = match &local.stat.target {
+            Some(target) => Source::Memory(target[..].into()),
+            None => open_source(local.path.clone()).await?,
+        };
+        // A disk without modes has no extended attributes either, and the stored ones stay.
+        let has_attributes = local.disk.keeps_modes;
+        let xattrs = match &source {
+            Source::File { file, path, .. } if has_attributes => {
+                let (file, path) = (Arc::clone(file), path.clone());
+                Some(blocking(move || Ok(xattrs::read(&file, &path))).await?)
+            }
+            _ => None,
+        };
+        let (read, shown) = (source.clone(), target.path);
+        let content = NewContent {
+            kind: local.stat.kind,
+            source,
+            mode: has_attributes.then_some(local.stat.mode),
+            xattrs,
+            mtime_ns: local.stat.mtime_ns,
+            mtime_given: true,
+            class: self.class,
+            if_version: None,
+            if_etag,
+            named: None,
+            seed: None,
+            write: write_id(),
+            resumed: false,
+            tally: &self.tally,
+            progress: self.progress.as_ref(),
+        };
+        let length = self.session.put_content(target, content).await?.length;
+        if blocking(move || Ok(read.has_changed())).await? {
+            self.progress.noted(shown, Note::ChangedMeanwhile);
+        }
+        Ok(length)
+    }
+
+    /// Requests a directory at `at`, which is a name in `parent` that holds at most a `tombstone`.
+    pub(super) async fn begin_directory(
+        &self,
+        parent: &Arc<Directory>,
+        local: &Local,
+        at: &RemotePath,
+        tombstone: Option<&Found>,
+    ) -> Result<NewDirectory, ClientError> {
+        let (mode, mtime_ns) = attributes_of(&local.stat, local.disk);
+        let mut requested = None;
+        if let Some(name) = at.names().last().filter(|_| !self.session.must_resolve(parent, None)) {
+            let former = tombstone.map(|tombstone| tombstone.hash);
+            let (directory, op) = self.session.new_directory(parent, name, former, mode, mtime_ns);
+            requested = Some((directory, self.session.metadata.changes()?.hand_in(op).await?));
+        }
+        Ok(NewDirectory {
+            parent: Arc::clone(parent),
+            at: at.clone(),
+            attributes: (mode, mtime_ns),
+            requested,
+        })
+    }
+
+    /// Waits until a requested directory exists. Also returns whether it is certainly empty.
+    pub(super) async fn finish_directory(
+        &self,
+        NewDirectory { parent, at, attributes, requested }: NewDirectory,
+    ) -> Result<(Arc<Directory>, bool), ClientError> {
+        if let Some((directory, pending)) = requested {
+            match pending.outcome().await? {
+                Ok(_) => return Ok((directory, true)),
+                Err(
+                    Rejection::Conflict { .. } | Rejection::AccessChanged | Rejection::KeysStale,
+                ) => {}
+                Err(rejection) => return Err(ClientError::rejected(rejection, &at.exact())),
+            }
+        }
+        // This rotates keys as needed.
+        let located =
+            self.session.within_parent(&at, &parent).locate_to_link(&at, nothing()).await?;
+        Ok((self.session.make_directory(located, &at, true, attributes).await?, false))
+    }
+
+    /// The attributes of an existing top directory, unless it keeps them, as a home or the root of a share does.
+    pub(super) async fn root_stat(&self, at: &RemotePath) -> Result<Option<Stat>, ClientError> {
+        match self.session.place(at, attrs_and_head()).await? {
+            Place::Name(located) => self.session.metadata.describe(&located.live(at)?).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    /// Gives the entry at `at` the local mode and time where they differ, if it is still the `remote` one.
+    pub(super) async fn update_attributes(
+        &self,
+        at: &RemotePath,
+        (local, disk): (&Stat, DiskProfile),
+        remote: &Stat,
+    ) -> Result<(), ClientError> {
+        let comparison = Comparison::for_upload(disk);
+        if comparison.verdict(local, remote, Some(true)) == Verdict::Same {
+            return Ok(());
+        }
+        let mode = (!comparison.is_same_mode(local, remote)).then(|| Mode::from_bits(local.mode));
+        let mtime_ns = (!comparison.is_same_time(local, remote)).then_some(local.mtime_ns);
+        let now = self.session.stat(at).await?;
+        let is_directory = remote.kind == Kind::Directory;
+        if now.inode != remote.inode || !is_directory && now.etag != remote.etag {
+            return Err(ClientError::Conflict { what: at.to_string() });
+        }
+        if is_directory || mode.is_some() {
+            let set = |attrs: &mut Attrs| {
+                attrs.mode = mode.unwrap_or(attrs.mode);
+                attrs.mtime_ns = mtime_ns.filter(|_| is_directory).unwrap_or(attrs.mtime_ns);
+            };
+            self.session.set_attributes(at, set).await?;
+        }
+        // A file's time is part of its version.
+        match mtime_ns.filter(|_| !is_directory) {
+            Some(mtime_ns) => self.session.set_mtime(at, mtime_ns).await,
+            None => Ok(()),
+        }
+    }
+}
+
+/// Creates the top directory of an upload with the attributes of the local one, and any missing parents.
+pub(super) async fn create_root(
+    session: &Session,
+    at: &RemotePath,
+    (local, disk): (&Stat, DiskProfile),
+) -> Result<Arc<Directory>, ClientError> {
+    if let Some((above, _)) = at.split() {
+        session.mkdir(&above, true).await?;
+    }
+    let located = session.locate_to_link(at, nothing()).await?;
+    session.make_directory(located, at, true, attributes_of(local, disk)).await
+}
+
+const fn attributes_of(local: &Stat, disk: DiskProfile) -> (u32, i64) {
+    (if disk.keeps_modes { local.mode } else { DIRECTORY_MODE }, local.mtime_ns)
+}
+
+/// Opens a regular file, and not a link or pipe that may have replaced it.
+pub(super) async fn open_source(path: PathBuf) -> Result<Source, ClientError> {
+    blocking(move || {
+        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits().cast_signed();
+        let file = File::options().read(true).custom_flags(flags).open(&path);
+        let file = file.map_err(|error| ClientError::local("open", &path, error))?;
+        let found = file.metadata().map_err(|error| ClientError::local("stat", &path, error))?;
+        if !found.is_file() {
+            let error = io::Error::other("no longer a regular file");
+            return Err(ClientError::local("read", &path, error));
+        }
+        Source::file(file, &path)
+    })
+    .await
+}

@@ -1,0 +1,216 @@
+//! Examines an item of the target, with everything below it, before it is removed. A skipped entry stays, and so do the
+//! directories above it. The same examination is repeated immediately before each removal, and must give the same digest.
+
+use std::ffi::OsString;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use coffer_model::name::{FileName, PATH_DEPTH_MAX, RemotePath};
+use coffer_model::object::Kind;
+use futures_util::future::BoxFuture;
+
+use crate::file::upload::blocking;
+use crate::local::dir::{LocalDir, Seen};
+use crate::local::pairing::{LocalName, LocalNames};
+use crate::metadata::inode::{Found, attrs_and_head, join};
+use crate::metadata::verify::Listing;
+use crate::session::Session;
+use crate::tree::get::PAGE;
+use crate::tree::sync::access::AccessList;
+use crate::types::error::ClientError;
+use crate::types::filter::{Selection, below, is_reserved};
+use crate::types::progress::{FAILURES_MAX, Note};
+
+/// An entry of the target.
+pub(super) enum Item {
+    /// `directory` is the path of `dir` below the root of the sync.
+    Local { dir: Arc<LocalDir>, directory: PathBuf, name: OsString, seen: Box<Seen> },
+    /// If the source cannot hold symbolic links, it does not lack them.
+    Remote { directory: RemotePath, found: Box<Found>, source_has_symlinks: bool },
+}
+
+/// Where an entry of the target is.
+pub(super) enum Location {
+    Local { directory: PathBuf, name: OsString },
+    Remote { directory: RemotePath, name: FileName },
+}
+
+/// An entry that can be removed with everything below it.
+pub(super) struct Removal {
+    /// Below the root of both trees.
+    pub(super) path: String,
+    pub(super) kind: Kind,
+    pub(super) location: Location,
+    /// Changes if anything in it is added, removed or edited.
+    pub(super) digest: u64,
+}
+
+/// The result of an examination.
+#[derive(Default)]
+pub(super) struct Examined {
+    pub(super) removals: Vec<Removal>,
+    /// The first skipped entries that the user has not excluded.
+    pub(super) notes: Vec<(String, Note)>,
+}
+
+impl Examined {
+    /// The removal of the item at `path`, if nothing in it is skipped.
+    pub(super) fn whole(mut self, path: &str) -> Option<Removal> {
+        self.removals.pop().filter(|removal| removal.path == path)
+    }
+}
+
+/// Examines a selected item. Fails if it has or contains an access list, which only an explicit command may delete.
+pub(super) async fn examine(
+    session: &Session,
+    selection: &Selection,
+    path: String,
+    item: Item,
+) -> Result<Examined, ClientError> {
+    let mut examination = Examination { session, selection, examined: Examined::default() };
+    examination.item(path, item).await?;
+    Ok(examination.examined)
+}
+
+struct Examination<'a> {
+    session: &'a Session,
+    selection: &'a Selection,
+    examined: Examined,
+}
+
+impl Examination<'_> {
+    /// Returns whether the whole item can be removed.
+    fn item(&mut self, path: String, item: Item) -> BoxFuture<'_, Result<bool, ClientError>> {
+        Box::pin(async move {
+            if let Some(note) = item.reason_to_stay() {
+                if self.examined.notes.len() < FAILURES_MAX {
+                    self.examined.notes.push((path, note));
+                }
+                return Ok(false);
+            }
+            let (first, mut hasher) = (self.examined.removals.len(), DefaultHasher::new());
+            let (is_whole, kind, location) = match item {
+                Item::Local { dir, directory, name, seen } => {
+                    let stat = &seen.stat;
+                    let is_whole = match stat.kind {
+                        Kind::Directory => {
+                            self.local(&path, dir, directory.join(&name), name.clone()).await?
+                        }
+                        _ => {
+                            (stat.length, stat.mtime_ns, &stat.target).hash(&mut hasher);
+                            true
+                        }
+                    };
+                    (is_whole, stat.kind, Location::Local { directory, name })
+                }
+                Item::Remote { directory, found, source_has_symlinks } => {
+                    let at = join(&directory, &found.name)?;
+                    if let Some(list) = AccessList::of(self.session, &found) {
+                        return Err(list.not_deleted(&at));
+                    }
+                    // A directory's etag changes with its key.
+                    (found.inode(), found.directory().is_none().then(|| found.etag()))
+                        .hash(&mut hasher);
+                    let is_whole = self.remote(&path, &found, at, source_has_symlinks).await?;
+                    (is_whole, found.kind(), Location::Remote { directory, name: found.name })
+                }
+            };
+            if is_whole {
+                // A sum does not depend on the order of a listing.
+                let below = self.examined.removals.drain(first..);
+                (&path, kind, below.fold(0u64, |sum, it| sum.wrapping_add(it.digest)))
+                    .hash(&mut hasher);
+                self.examined.removals.push(Removal {
+                    path,
+                    kind,
+                    location,
+                    digest: hasher.finish(),
+                });
+            }
+            Ok(is_whole)
+        })
+    }
+
+    /// Examines the entries of the local directory `name` in `parent`.
+    async fn local(
+        &mut self,
+        path: &str,
+        parent: Arc<LocalDir>,
+        directory: PathBuf,
+        name: OsString,
+    ) -> Result<bool, ClientError> {
+        if directory.iter().count() > PATH_DEPTH_MAX {
+            return Err(ClientError::TooDeep { what: path.to_owned() });
+        }
+        let (dir, entries, mut is_whole) = blocking(move || {
+            let dir = Arc::new(parent.enter(&name)?);
+            let names = LocalNames::read(&dir)?;
+            let mut entries = Vec::new();
+            for local in names.storable().chain(names.twins.iter().cloned()) {
+                if !is_reserved(&local.spelling) {
+                    entries.extend(dir.look(&local.spelling)?.map(|seen| (local, Box::new(seen))));
+                }
+            }
+            // A name that cannot be stored may be the only copy of a file.
+            Ok((dir, entries, names.invalid.is_empty()))
+        })
+        .await?;
+        for (LocalName { name, spelling }, seen) in entries {
+            let item = Item::Local {
+                dir: Arc::clone(&dir),
+                directory: directory.clone(),
+                name: spelling,
+                seen,
+            };
+            is_whole &= self.child(path, &name, item).await?;
+        }
+        Ok(is_whole)
+    }
+
+    /// Examines the entries of a remote item, if it is a directory.
+    async fn remote(
+        &mut self,
+        path: &str,
+        found: &Found,
+        at: RemotePath,
+        source_has_symlinks: bool,
+    ) -> Result<bool, ClientError> {
+        let Some(directory) = found.directory() else { return Ok(true) };
+        let mut listing = Listing::of(Arc::clone(directory), attrs_and_head(), false, PAGE);
+        let mut is_whole = true;
+        while let Some(page) = listing.next_page_of_any(&self.session.metadata).await? {
+            for found in page {
+                let (name, found) = (found.name.clone(), Box::new(found));
+                let item = Item::Remote { directory: at.clone(), found, source_has_symlinks };
+                is_whole &= self.child(path, &name, item).await?;
+            }
+        }
+        Ok(is_whole)
+    }
+
+    async fn child(
+        &mut self,
+        above: &str,
+        name: &FileName,
+        item: Item,
+    ) -> Result<bool, ClientError> {
+        Ok(self.selection.takes(above, name.as_str())
+            && self.item(below(above, name.as_str()), item).await?)
+    }
+}
+
+impl Item {
+    fn reason_to_stay(&self) -> Option<Note> {
+        match self {
+            Self::Local { dir, seen, .. } if dir.is_mount_point(seen) => Some(Note::MountPoint),
+            Self::Local { seen, .. } => {
+                matches!(seen.stat.kind, Kind::Fifo | Kind::Device).then_some(Note::PassedOver)
+            }
+            Self::Remote { found, .. } if found.is_closed() => Some(Note::NotShared),
+            Self::Remote { found, source_has_symlinks, .. } => {
+                (found.kind() == Kind::Symlink && !source_has_symlinks).then_some(Note::NoSymlinks)
+            }
+        }
+    }
+}
