@@ -2,7 +2,7 @@ import { execFileSync } from "node:child_process";
 import { mkdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { TransferService } from "../src/gen/coffer/v1/transfers_pb";
-import { visible } from "../src/lib/format";
+import { quoted, visible } from "../src/lib/format";
 import { PASSWORD } from "./support/cluster";
 import { button, choose, confirm, downloaded, drop, expect, row, test, tray, upload } from "./support/fixtures";
 
@@ -217,7 +217,7 @@ test("versions, the past and the trash bring content back", async ({ app, page }
   await page.reload();
   await expect(row(page, "work")).toContainText("Name in use");
   await button(page, "Restore work").click();
-  await expect(page.getByRole("dialog").getByRole("listitem")).toHaveText([folder]);
+  await expect(page.getByRole("dialog")).toContainText(`Another item is at ${quoted(folder)}`);
   expect(await app.cli.names(folder)).toEqual([]);
   await confirm(page, "Replace");
   await expect(page.getByText(/^Restored/)).toBeVisible();

@@ -109,6 +109,7 @@ test("restricted content reaches no other user without a question", async ({ app
   await app.open(page, `files${folder}?rev=${revision}`);
   await button(page, "Restore this folder").click();
   await expect(dialog).toContainText(gains("a.txt"));
+  await expect(dialog).not.toContainText("trash");
   await confirm(page, "Cancel");
 
   // The folder is renamed, and later deleted, after the drop and before its first write arrives.

@@ -9,6 +9,8 @@ import { toast } from "../ui/toasts";
 
 /** How many items are named for each user. */
 const NAMED_MAX = 3;
+/** The server lists no more removed paths than this. */
+const REMOVED_MAX = 1000;
 
 type Access = Pick<AccessEffect, "path" | "gained" | "lost">;
 type Change = "gained" | "lost";
@@ -17,8 +19,6 @@ export interface Effects {
   access: Access[];
   /** Paths that move to the trash. */
   removed?: string[];
-  /** How many paths move to the trash, if `removed` does not list them all. */
-  deleted?: bigint;
 }
 
 function pathsByUser(access: Access[], change: Change): Map<string, string[]> {
@@ -44,9 +44,9 @@ function Users({ access, change }: { access: Access[]; change: Change }): VNode 
   return (
     <Notice tone={change === "gained" ? "warning" : "info"}>
       {users.map(([user, paths]) => (
-        <p key={user}>
+        <div key={user}>
           <strong>{user}</strong> will {change === "gained" ? "gain" : "lose"} access to {named(paths)}.
-        </p>
+        </div>
       ))}
     </Notice>
   );
@@ -68,16 +68,18 @@ interface Question {
 /** Resolves to the chosen action; `undefined` if the user cancels. */
 export function askAbout({ title, effects, body, actions }: Question): Promise<string | undefined> {
   const { access, removed = [] } = effects;
-  const deleted = Math.max(removed.length, Number(effects.deleted ?? 0));
   return showDialog<string>(title, (close) => (
     <div class="form">
       <Users access={access} change="gained" />
       <Users access={access} change="lost" />
       {body}
-      {deleted > 0 && (
+      {removed.length > 0 && (
         <div>
-          <p>{count(deleted, "item")} will move to the trash.</p>
-          <Paths paths={removed} total={deleted} />
+          <p>
+            {removed.length >= REMOVED_MAX && "At least "}
+            {count(removed.length, "item")} will move to the trash:
+          </p>
+          <Paths paths={removed} />
         </div>
       )}
       <div class="buttons">

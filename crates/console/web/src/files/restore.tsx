@@ -32,8 +32,10 @@ export async function restore(path: string, revision: bigint, to = path): Promis
     const displaces = effects.removed.length > 0;
     const choice = await askAbout({
       title: `Restore ${quoted(nameOf(to))}?`,
-      effects,
-      body: displaces && <p>Another item has this name. You can keep both, or replace it. If you replace it:</p>,
+      effects: { access: effects.access },
+      body: displaces && (
+        <p>Another item is at {quoted(to)}. If you replace it, it moves to the trash with everything in it.</p>
+      ),
       actions: displaces ? ["Replace", "Keep both"] : ["Restore"],
     });
     if (!choice) return undefined;

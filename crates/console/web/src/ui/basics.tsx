@@ -12,8 +12,8 @@ export function Name({ text }: { text: string }): VNode {
 
 const PATHS_SHOWN = 8;
 
-/** The first few of `total` paths. */
-export function Paths({ paths, total = paths.length }: { paths: string[]; total?: number }): VNode {
+/** The first few paths, and how many others there are. */
+export function Paths({ paths }: { paths: string[] }): VNode {
   const shown = paths.slice(0, PATHS_SHOWN);
   return (
     <ul>
@@ -22,7 +22,7 @@ export function Paths({ paths, total = paths.length }: { paths: string[]; total?
           <Name text={path} />
         </li>
       ))}
-      {total > shown.length && <li>and {count(total - shown.length, "other item")}</li>}
+      {paths.length > shown.length && <li>and {count(paths.length - shown.length, "other item")}</li>}
     </ul>
   );
 }
