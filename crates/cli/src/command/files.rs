@@ -3,6 +3,7 @@
 pub(crate) mod check;
 pub(crate) mod cp;
 pub(crate) mod du;
+pub(crate) mod effects;
 pub(crate) mod find;
 pub(crate) mod get;
 pub(crate) mod ls;

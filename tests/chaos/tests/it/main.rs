@@ -25,6 +25,7 @@ mod cli {
     mod audit;
     mod bad_input;
     mod command_line;
+    mod effects;
     mod everyday;
     mod false_answers;
     mod mount;

@@ -1,8 +1,11 @@
 //! `coffer cp`
 
 use anyhow::Result;
+use coffer_client::{CopyOptions, Guards, Session, Silent};
+use coffer_model::name::RemotePath;
 use serde_json::json;
 
+use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
 use crate::ui::path::{beside_or_into, into_directory, path, wants_recursive};
@@ -18,6 +21,9 @@ pub(crate) struct Cp {
     /// Copy directories recursively
     #[arg(short, long)]
     recursive: bool,
+    /// Only show who would gain access; change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Cp {
@@ -25,20 +31,43 @@ impl Cp {
         console
             .in_session(async |session| {
                 let target = into_directory(&self.target, self.sources.len());
+                // All sources go to the directory that the first one finds.
+                let mut pinned: Option<Session> = None;
                 let one = async |source: &String| {
                     let from = path(source)?;
                     let to = beside_or_into(session, &from, &target).await?;
-                    let progress = Progress::new("copy", console.global.json);
-                    session
-                        .copy(&from, &to, self.recursive, &progress)
-                        .await
-                        .map_err(wants_recursive)?;
-                    progress.finish();
-                    console.noted(&json!({ "from": from.exact(), "path": to.exact() }));
-                    Ok(())
+                    let inside = pinned.as_ref().unwrap_or(session).pin(&to).await?;
+                    self.copy(console, pinned.insert(inside), &from, &to).await
                 };
                 each(&self.sources, one).await
             })
             .await
+    }
+
+    async fn copy(
+        &self,
+        console: &Console,
+        session: &Session,
+        from: &RemotePath,
+        to: &RemotePath,
+    ) -> Result<()> {
+        let result = json!({ "from": from.exact(), "path": to.exact() });
+        let mut options =
+            CopyOptions { recursive: self.recursive, guards: Guards::none(), dry_run: true };
+        let planned =
+            session.copy_with(from, to, &options, &Silent).await.map_err(wants_recursive)?;
+        if self.dry_run {
+            report_dry_run(console, &planned, result);
+            return Ok(planned.require_complete()?);
+        }
+        announce(&planned.access);
+        options.dry_run = false;
+        let progress = Progress::new("copy", console.global.json);
+        let done = session.copy_with(from, to, &options, &progress).await?;
+        progress.finish();
+        report(&done, &planned.access);
+        done.require_complete()?;
+        console.noted(&with_effects(result, &done));
+        Ok(())
     }
 }

@@ -1,9 +1,10 @@
 //! `coffer mv`
 
 use anyhow::Result;
+use coffer_client::{Effects, Guards};
 use serde_json::json;
 
-use crate::command::sharing::access::report_effects;
+use super::effects::{announce, report, report_dry_run, with_effects};
 use crate::context::Console;
 use crate::ui::many::each;
 use crate::ui::path::{beside_or_into, into_directory, path};
@@ -15,6 +16,9 @@ pub(crate) struct Mv {
     sources: Vec<String>,
     /// The remote destination; if it is a directory, the sources are moved into it
     target: String,
+    /// Only show who would gain or lose access; change nothing
+    #[arg(long)]
+    dry_run: bool,
 }
 
 impl Mv {
@@ -25,10 +29,17 @@ impl Mv {
                 let one = async |source: &String| {
                     let from = path(source)?;
                     let to = beside_or_into(session, &from, &target).await?;
-                    let access = report_effects(&session.rename(&from, &to).await?);
-                    console.noted(
-                        &json!({ "from": from.exact(), "path": to.exact(), "access": access }),
-                    );
+                    let result = json!({ "from": from.exact(), "path": to.exact() });
+                    let planned = session.preview_rename(&from, &to, &Guards::none()).await?;
+                    if self.dry_run {
+                        report_dry_run(console, &planned, result);
+                        return Ok(());
+                    }
+                    announce(&planned.access);
+                    let access = session.rename(&from, &to).await?;
+                    let done = Effects { access, ..planned.clone() };
+                    report(&done, &planned.access);
+                    console.noted(&with_effects(result, &done));
                     Ok(())
                 };
                 each(&self.sources, one).await

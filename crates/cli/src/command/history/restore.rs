@@ -4,12 +4,16 @@ use std::io::{IsTerminal as _, stdin};
 use std::sync::Arc;
 
 use anyhow::Result;
-use coffer_client::{ClientError, Moment, Restored, Session, SetBack, SetBackMode, Which};
+use coffer_client::{
+    ClientError, Effects, Moment, Restored, Session, SetBack, SetBackMode, Silent, Which,
+};
 use coffer_model::name::RemotePath;
 use serde_json::json;
 
+use crate::command::files::effects::{
+    access_json, announce, paths_json, report, report_dry_run, report_planned, with_effects,
+};
 use crate::command::files::sync::Shown;
-use crate::command::sharing::access::report_effects;
 use crate::context::Console;
 use crate::ui::exit::Partial;
 use crate::ui::moment::At;
@@ -33,6 +37,19 @@ pub(crate) struct Restore {
     /// With --at: do not ask for confirmation
     #[arg(short, long, requires = "at")]
     yes: bool,
+    /// With --at: keep the changes made after this revision, such as `@12345`
+    #[arg(long, value_name = "REVISION", requires = "at", value_parser = revision)]
+    keep_after: Option<u64>,
+    /// Only show who would gain or lose access and what would go to the trash; change nothing
+    #[arg(long)]
+    dry_run: bool,
+}
+
+fn revision(text: &str) -> Result<u64, String> {
+    match which(text) {
+        Ok(Which::Revision(revision)) if revision > 0 => Ok(revision),
+        _ => Err("expected a revision such as @12345".to_owned()),
+    }
 }
 
 fn which(text: &str) -> Result<Which, String> {
@@ -66,43 +83,56 @@ impl Restore {
             Some(to) => Some(beside_or_into(session, &remote, to).await?),
             None => None,
         };
-        let Some(version) = self.version else {
-            let effects = match &to {
-                Some(to) => session.restore_if(&remote, Which::Last, to, None).await?.access,
-                None => {
-                    let back = session.undelete(&remote).await;
-                    if matches!(back, Err(ClientError::Exists { .. })) {
-                        output::remark(&format!(
-                            "list earlier versions with `coffer versions {of}` and restore one with `--version`"
-                        ));
-                    }
-                    back?
-                }
-            };
-            let to = to.map_or_else(|| of.clone(), |to| to.to_string());
-            console.told(
-                &json!({ "restored": to, "access": report_effects(&effects) }),
-                &format!("restored {to}"),
-            );
-            return Ok(());
-        };
         let target = to.as_ref().unwrap_or(&remote);
-        let takes_a_place = session.stat(target).await.is_ok_and(|stat| stat.version == 0);
-        let Restored { stat, access, .. } =
-            session.restore_if(&remote, version, target, None).await?;
-        let (to, now) = (to.as_ref().unwrap_or(&remote), stat.version);
+        let which = self.version.unwrap_or(Which::Last);
+        let is_undelete = self.version.is_none() && to.is_none();
+        let planned = match session
+            .preview_restore(&remote, which, target, is_undelete.then_some(""))
+            .await
+        {
+            Err(error @ ClientError::Exists { .. }) if is_undelete => {
+                output::remark(&format!(
+                    "list earlier versions with `coffer versions {of}` and restore one with `--version`"
+                ));
+                return Err(error.into());
+            }
+            Err(ClientError::InvalidArgument { field: "to", rule }) => {
+                return Err(ClientError::Invalid {
+                    what: format!("cannot restore {target}: --to {rule}"),
+                }
+                .into());
+            }
+            planned => planned?,
+        };
+        if self.dry_run {
+            report_dry_run(console, &planned, json!({ "path": target.exact() }));
+            return Ok(());
+        }
+        announce(&planned.access);
+        if is_undelete {
+            let done = Effects { access: session.undelete(&remote).await?, ..planned.clone() };
+            report(&done, &planned.access);
+            console
+                .told(&with_effects(json!({ "restored": of }), &done), &format!("restored {of}"));
+            return Ok(());
+        }
+        let Restored { stat, access, restricted, removed } =
+            session.restore_if(&remote, which, target, None).await?;
+        let done = Effects { access, restricted, removed, ..Effects::default() };
+        report(&done, &planned.access);
+        let (to, now) = (target, stat.version);
         // Directories have no versions.
         let as_version = if now > 0 { format!(" as version {now}") } else { String::new() };
-        let (mut restored, text) = match version {
+        let (restored, text) = match which {
             Which::Version(number) => (
                 json!({ "version": now, "restored": number }),
                 format!("{to}: restored version {number}{as_version}"),
             ),
-            _ => (json!({ "version": now }), format!("restored {to}{as_version}")),
+            Which::Last => (json!({ "restored": to.to_string() }), format!("restored {to}")),
+            Which::Revision(_) => (json!({ "version": now }), format!("restored {to}{as_version}")),
         };
-        restored["access"] = report_effects(&access);
-        console.told(&restored, &text);
-        if takes_a_place {
+        console.told(&with_effects(restored, &done), &text);
+        if !done.removed.is_empty() {
             output::remark(&format!("the replaced content is kept; see `coffer versions {to}`"));
         }
         Ok(())
@@ -118,37 +148,49 @@ impl Restore {
     ) -> Result<()> {
         let json = console.global.json;
         let shown = |quiet| Arc::new(Shown { progress: Progress::new("restore", quiet), json });
-        let mut mode = SetBackMode::Apply;
-        if !self.yes {
-            let preview = SetBackMode::Preview;
-            let plan = session.restore_tree(remote, moment, preview, shown(true)).await?;
-            let total = plan.added + plan.changed + plan.deleted;
-            let ask = total > 0 && stdin().is_terminal() && !json;
-            if !ask || !output::asked(&format!("{}; continue?", sum(&plan)))? {
-                let hint =
-                    if total > 0 { "\nnothing was changed; pass --yes to apply" } else { "" };
-                console.told(&told(&plan, false), &format!("{}{hint}", sum(&plan)));
-                return Ok(());
-            }
-            mode = SetBackMode::ApplyPreviewed(plan.revision);
-        }
-        let progress = shown(json);
-        let before = match mode {
-            SetBackMode::ApplyPreviewed(revision) => revision,
-            _ => session.status().await?.revision,
+        let preview = self.keep_after.map_or(SetBackMode::Preview, SetBackMode::PreviewUntil);
+        let plan = match self.yes && !self.dry_run {
+            true => session.restore_tree(remote, moment, preview, Arc::new(Silent)).await?,
+            false => session.restore_tree(remote, moment, preview, shown(true)).await?,
         };
+        let total = plan.added + plan.changed + plan.deleted;
+        let ask = !self.yes && total > 0 && stdin().is_terminal() && !json;
+        if self.dry_run || !(self.yes || ask) {
+            report_planned(&plan.access);
+            not_applied(console, &plan, self.dry_run);
+            return Ok(());
+        }
+        announce(&plan.access);
+        if ask && !output::asked(&format!("{}; continue?", sum(&plan)))? {
+            not_applied(console, &plan, false);
+            return Ok(());
+        }
+        // Only what was announced is applied.
+        let mode = SetBackMode::ApplyPreviewed(self.keep_after.unwrap_or(plan.revision));
+        let progress = shown(json);
         // Whoever interrupts it needs this.
-        output::remark(&format!("revision before the restore: @{before}"));
+        output::remark(&format!("revision before the restore: @{}", plan.revision));
         let done = session.restore_tree(remote, moment, mode, progress.clone()).await?;
         progress.progress.finish();
         let undo = format!(
-            "coffer restore --yes --at @{} {}",
+            "coffer restore --yes --at @{} --keep-after @{} {}",
             done.revision,
+            done.revision_after,
             output::shell_word(&self.path)
         );
+        report(&Effects { access: done.access.clone(), ..Effects::default() }, &plan.access);
         console.told(&told(&done, true), &format!("{}\nto undo: {undo}", sum(&done)));
         if done.failed > 0 { Err(Partial.into()) } else { Ok(()) }
     }
+}
+
+fn not_applied(console: &Console, plan: &SetBack, is_dry_run: bool) {
+    let hint = match plan.added + plan.changed + plan.deleted {
+        0 => "",
+        _ if is_dry_run => "\ndry run: nothing was changed",
+        _ => "\nnothing was changed; pass --yes to apply",
+    };
+    console.told(&told(plan, false), &format!("{}{hint}", sum(plan)));
 }
 
 fn sum(report: &SetBack) -> String {
@@ -167,6 +209,8 @@ fn told(report: &SetBack, applied: bool) -> serde_json::Value {
         "deleted": report.deleted,
         "failed": report.failed,
         "revision_before": report.revision,
-        "access": report_effects(&report.access),
+        "revision_after": applied.then_some(report.revision_after),
+        "access": access_json(&report.access),
+        "removed": paths_json(&report.removed),
     })
 }

@@ -1,8 +1,7 @@
 //! `coffer access`
 
 use anyhow::Result;
-use coffer_client::{AccessEffect, AccessGrant, Session};
-use coffer_model::name::UserName;
+use coffer_client::{AccessGrant, Session};
 use coffer_model::object::Role;
 use serde_json::{Value, json};
 
@@ -95,18 +94,4 @@ pub(crate) fn grant_line(grant: &AccessGrant) -> String {
         line.push_str(", keys held by a gateway");
     }
     line
-}
-
-/// Says who lost or gained access as a side effect, and returns the same as JSON.
-pub(crate) fn report_effects(effects: &[AccessEffect]) -> Value {
-    let names = |users: &[UserName]| users.iter().map(UserName::to_string).collect::<Vec<_>>();
-    let report = |AccessEffect { path, lost, gained }: &AccessEffect| {
-        for (users, verb) in [(lost, "lost"), (gained, "gained")] {
-            if !users.is_empty() {
-                output::remark(&format!("{path}: {} {verb} access", names(users).join(", ")));
-            }
-        }
-        json!({ "path": path.exact(), "lost": names(lost), "gained": names(gained) })
-    };
-    effects.iter().map(report).collect()
 }
