@@ -313,6 +313,35 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
     }
 }
 
+/// The file is reverted in the home, where only its owner reads. Each write in turn is the one that fails.
+#[tokio::test]
+async fn an_interrupted_rollback_finds_what_it_has_set_aside() {
+    for writes in 0..3 {
+        let office = Office::new().await;
+        let Office { people, ada, bob } = &office;
+        write(ada, "/ada/p/f", b"old").await.unwrap();
+        let then = office.revision().await;
+        office.mkdir("/ada/p/legal").await;
+        restrict(ada, "/ada/p/legal").await;
+        office.rename("/ada/p/f", "/ada/p/legal/f").await;
+        write(ada, "/ada/p/legal/f", b"secret").await.unwrap();
+        office.remove("/ada/p/legal").await;
+        let (cluster, mut seen) = (&people.world.cluster, 0);
+        *cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
+            seen += 1;
+            (seen > writes).then(|| tonic::Status::invalid_argument("interrupted"))
+        }));
+        let (root, moment) = (path("/ada/p"), Moment::Revision(then));
+        let first = ada.restore_tree(&root, moment, SetBackMode::Apply, Arc::new(Silent)).await;
+        assert!(!first.is_ok_and(|report| report.failed == 0));
+        assert_eq!(names(bob, "/ada/p").await, ["hr"]);
+        *cluster.on_submit.lock().unwrap() = None;
+        assert_eq!(office.roll_back(then, SetBackMode::Apply).await.failed, 0);
+        assert_eq!(office.bobs_versions("/ada/p/f").await, ["old"]);
+        assert_eq!(names(ada, "/ada").await, ["p"]);
+    }
+}
+
 /// In a group's home, no folder outside the restricted one is private enough to revert the file in.
 #[tokio::test]
 async fn a_rollback_leaves_what_it_cannot_revert_unseen() {

@@ -21,6 +21,7 @@ use futures_util::future::{FutureExt, join_all};
 use self::prepare::Early;
 use crate::history::past::Moment;
 use crate::metadata::inode::{Directory, Found};
+use crate::metadata::verify::Current;
 use crate::namespace::effects::{AccessEffect, Audience, record_access, record_path};
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -28,6 +29,8 @@ use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
 
 /// Differences in flight; their queries and ops share calls.
 const IN_FLIGHT: usize = 512;
+/// What the temporary name of an item begins with, while it waits for its own.
+const PARKED: &str = ".coffer-restore-";
 
 /// What became of a directory that was set back; or, where nothing was to be done, what would.
 #[derive(Clone, Debug, Default)]
@@ -132,7 +135,7 @@ struct Execution<'a> {
     /// The paths that could not be linked. Each failure stands for everything below it.
     failed: HashSet<String>,
     /// The directories from below which an item may be moved.
-    roots: Vec<InodeId>,
+    roots: &'a [InodeId],
 }
 
 impl Session {
@@ -210,7 +213,7 @@ async fn execute(session: &Session, plan: &Plan, tally: &mut Tally) -> Result<()
         moving: plan.missing.iter().map(|item| item.then.inode()).collect(),
         linked: HashSet::new(),
         failed: HashSet::new(),
-        roots: plan.roots.clone(),
+        roots: &plan.roots,
     };
     let (early, mut changed, mut extra) = Early::of(plan);
     let (held, free): (Vec<&Missing>, Vec<&Missing>) =
@@ -243,7 +246,7 @@ impl Execution<'_> {
             for item in &batch {
                 let displaced = self.extra.get(&item.path.exact()).copied();
                 let displaced = displaced.filter(|found| !self.tally.kept.contains(&found.inode()));
-                work.push(apply::link(self.session, item, displaced, &self.roots).boxed());
+                work.push(apply::link(self.session, item, displaced, self.roots).boxed());
             }
             let results = join_all(work).await;
             for (item, result) in batch.iter().zip(results) {
@@ -388,6 +391,12 @@ impl Tally {
             path.names().iter().skip(self.root.names().len()).map(|name| name.as_str()).collect();
         if names.is_empty() { ".".to_owned() } else { names.join("/") }
     }
+}
+
+/// Whether a rollback may move an item: it is in the trash, below one of the `roots`, or was set aside by a rollback.
+fn is_movable(item: &Current, roots: &[InodeId]) -> bool {
+    item.live_in.as_ref().is_none_or(|above| above.iter().any(|it| roots.contains(it)))
+        || item.found.name.as_str().starts_with(PARKED)
 }
 
 fn changed_meanwhile(path: &RemotePath) -> ClientError {

@@ -7,7 +7,7 @@ use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
 
 use super::compare::{attributes, is_same_content};
-use super::{Changed, Extra, Missing, changed_meanwhile};
+use super::{Changed, Extra, Missing, changed_meanwhile, is_movable};
 use crate::file::restore::restoring;
 use crate::metadata::inode::{Found, attrs_and_head};
 use crate::namespace::names::required;
@@ -34,10 +34,7 @@ pub(super) async fn link(
             && located
                 .current()
                 .is_none_or(|found| displaced.is_some_and(|it| is_unchanged(it, found)))
-            && source
-                .live_in
-                .as_ref()
-                .is_none_or(|above| above.iter().any(|it| roots.contains(it)));
+            && is_movable(&source, roots);
         if !is_as_compared {
             return Err(changed_meanwhile(path));
         }

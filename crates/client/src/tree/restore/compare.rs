@@ -9,7 +9,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile};
+use super::{Changed, Extra, IN_FLIGHT, Missing, Plan, Tally, changed_meanwhile, is_movable};
 use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attributes};
 use crate::metadata::verify::{Current, Listing};
 use crate::namespace::effects::Audience;
@@ -214,10 +214,7 @@ impl Comparison<'_> {
             let is_inside = |current: &Current| {
                 // A subdirectory may have taken the place of the directory itself.
                 item.path != self.tally.root && self.plan.roots.contains(&current.found.inode())
-                    || current
-                        .live_in
-                        .as_ref()
-                        .is_none_or(|above| above.iter().any(|it| self.plan.roots.contains(it)))
+                    || is_movable(current, &self.plan.roots)
             };
             let current = match current {
                 Ok(current) if is_inside(&current) => current,

@@ -12,7 +12,7 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use futures_util::future::{FutureExt, join_all};
 
-use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, Plan};
+use super::{Changed, Execution, Extra, IN_FLIGHT, Missing, PARKED, Plan};
 use crate::metadata::inode::{join, nothing};
 use crate::metadata::verify::Traced;
 use crate::namespace::relink::Target;
@@ -129,10 +129,7 @@ impl Execution<'_> {
     ) -> Result<(), ClientError> {
         for (item, result) in items.iter().zip(results) {
             match result {
-                Ok(Parked::In(directory)) if !self.roots.contains(&directory) => {
-                    self.roots.push(directory);
-                }
-                Ok(Parked::In(_) | Parked::Needless) => {}
+                Ok(Parked::Safely) => {}
                 Ok(Parked::Nowhere) => {
                     let what = "it was changed in a folder with fewer readers, which is in the trash; restore that \
                                 folder first";
@@ -154,8 +151,8 @@ impl Execution<'_> {
 
 /// Where an item waits for its name.
 enum Parked {
-    Needless,
-    In(InodeId),
+    /// Under a temporary name, or where it is.
+    Safely,
     /// Every directory that could take it has more readers.
     Nowhere,
 }
@@ -175,9 +172,9 @@ fn ancestors(traced: &Traced) -> Vec<(InodeId, RemotePath)> {
 async fn leave_trash(session: &Session, item: &Missing) -> Result<Parked, ClientError> {
     let traced = trace(session, item).await?;
     if traced.is_live {
-        return Ok(Parked::Needless);
+        return Ok(Parked::Safely);
     }
-    Ok(park(session, item, ancestors(&traced)).await?.map_or(Parked::Nowhere, Parked::In))
+    park(session, item, ancestors(&traced)).await
 }
 
 /// Takes an item out of those `directories` that would carry it to more readers. Inside a restricted folder, it is safe.
@@ -191,7 +188,7 @@ async fn step_out(
     let pairs = above.iter().zip(above.iter().skip(1)).rev();
     let outside = pairs.filter(|((inode, _), _)| traced.is_live && directories.contains(inode));
     let outside = outside.map(|(_, parent)| parent.clone()).collect();
-    Ok(park(session, item, outside).await?.map_or(Parked::Needless, Parked::In))
+    park(session, item, outside).await.map(|_| Parked::Safely)
 }
 
 /// Gives an item a temporary name in the first of these directories that exists and adds no reader.
@@ -199,8 +196,8 @@ async fn park(
     session: &Session,
     item: &Missing,
     directories: Vec<(InodeId, RemotePath)>,
-) -> Result<Option<InodeId>, ClientError> {
-    let name = format!(".coffer-{}", hex::encode(random_bytes::<8>()));
+) -> Result<Parked, ClientError> {
+    let name = format!("{PARKED}{}", hex::encode(random_bytes::<8>()));
     let name: FileName = name.parse().map_err(|_| ClientError::Stopped)?;
     for (inode, directory) in directories {
         let (path, inside) = (join(&directory, &name)?, session.within(&directory, inode));
@@ -216,10 +213,10 @@ async fn park(
             }
             let target = Target { path: &path, located: &located };
             match inside.link_displacing(&source, target, Vec::new()).await? {
-                Ok(()) => return Ok(Some(inode)),
+                Ok(()) => return Ok(Parked::Safely),
                 Err(rejection) => session.retry(&mut attempts, rejection, &item.path).await?,
             }
         }
     }
-    Ok(None)
+    Ok(Parked::Nowhere)
 }
