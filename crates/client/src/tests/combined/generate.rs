@@ -11,6 +11,14 @@ use super::predict::{Expect, predict};
 const STEPS: usize = 30;
 /// Attempts to fill in a template so that the step is allowed.
 const ATTEMPTS: usize = 20;
+/// Every third script starts with a restricted folder in a share and some of these sequences, which single steps rarely form.
+const AROUND_A_RESTRICTION: [&str; 5] = [
+    "mv /HOME/a/NAME HIDDEN; put MOVED; rollback /HOME/a MOMENT",
+    "rm /HOME/a/c; undelete OLD; undelete OLD",
+    "cp SECRET NEW; cp /HOME/a/c NEW",
+    "cp-mv /HOME/b /HOME/a/c/NAME NAME",
+    "cp-rm /HOME/b HIDDEN",
+];
 /// Local trees for `sync`.
 const FILES: [&str; 5] = ["a", "a,b", "a/a,b", "a/b,b/a", "c/a/b,a"];
 
@@ -25,15 +33,18 @@ pub(super) fn script(seed: u64) -> Vec<Step> {
     generator.add(Some("cy"), "add crew USER MEMBERSHIP");
     generator.add(Some("ann"), &format!("sync /{home}/a FILES"));
     generator.add(Some("ann"), &format!("sync /{home}/b FILES"));
+    let start = generator.script.len();
     if seed % 3 == 1 {
-        // A restricted folder in a share, which random steps rarely produce.
-        generator.add(Some("ann"), &format!("sync /{home}/a/c FILES"));
-        generator.add(Some("ann"), &format!("share /{home}/a PRINCIPAL ROLE"));
-        generator.add(Some("ann"), &format!("restrict /{home}/a/c"));
+        let setup =
+            "sync /HOME/a/c a; share /HOME/a GUEST ROLE; restrict /HOME/a/c; sync /HOME/a/c FILES";
+        let sequences = [(); 2].map(|()| generator.random.pick(AROUND_A_RESTRICTION).unwrap());
+        for template in [setup].iter().chain(&sequences).flat_map(|steps| steps.split("; ")) {
+            generator.add(Some("ann"), &template.replace("HOME", home));
+        }
     }
     let templates: Vec<&str> =
         TEMPLATES.iter().flat_map(|(weight, text)| [*text].repeat(*weight)).collect();
-    for _ in 0..STEPS {
+    for _ in generator.script.len() - start..STEPS {
         let template = generator.random.pick(templates.iter()).unwrap();
         generator.add(None, template);
     }
@@ -128,6 +139,7 @@ impl Generator {
         let restricted = || live().filter(|(_, id)| now.is_restricted(*id));
         Some(match word {
             "USER" => random.pick(USERS)?.to_owned(),
+            "GUEST" => random.pick(&USERS[1..])?.to_string(),
             "GROUP" => random.pick(GROUPS)?.to_owned(),
             "PRINCIPAL" => random.pick(USERS.into_iter().chain(GROUPS))?.to_owned(),
             "ROLE" => random.pick(["reader", "writer", "writer", "admin"])?.to_owned(),
@@ -140,6 +152,10 @@ impl Generator {
             "FOLDER" => show(random.pick(folders())?),
             "NEW" => show(&join(random.pick(folders())?, random.pick(NAMES)?)),
             "SECRET" => show(&random.pick(restricted())?.0),
+            "MOVED" => {
+                let has_arrived = |id: &Id| now.ancestry(*id).any(|id| now.items[id].arrived > 0);
+                show(&random.pick(restricted().filter(|(_, id)| has_arrived(id)))?.0)
+            }
             "HIDDEN" => {
                 let (folder, _) = random.pick(restricted().filter(|(_, id)| now.is_folder(*id)))?;
                 show(&join(folder, random.pick(NAMES)?))
@@ -157,6 +173,7 @@ impl Generator {
                 let (time, path) = random.pick(rows.filter(|(_, path)| fits(path)))?;
                 format!("{} @{}", show(&path), history.states[time].label)
             }
+            literal if literal.ends_with("/NAME") => literal.replace("NAME", random.pick(NAMES)?),
             literal => literal.to_owned(),
         })
     }
