@@ -74,7 +74,10 @@ impl History {
         for state in &self.states[time + 1..] {
             let continues = |new: &Grant, old: &Grant| {
                 let is_new = || {
-                    let before = self.states[state.time - 1].list(new.list);
+                    let before = self.states[state.time - 1]
+                        .items
+                        .get(new.list)
+                        .and_then(|item| item.list.as_ref());
                     before.is_none_or(|list| !list.members.contains_key(user))
                 };
                 (new.list, new.principal) == (old.list, old.principal)

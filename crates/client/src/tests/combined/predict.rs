@@ -98,7 +98,7 @@ impl Change<'_> {
             Operation::Restore(path, step) => {
                 let (then, (base, root)) = (history.at(*step), now.start(user, path)?);
                 let id = then.descend(root, &path[base.len()..]);
-                let Some(id) = id.filter(|_| self.is_plain(path)) else {
+                let Some(id) = id.filter(|_| self.is_plain(path) && now.keeps(then.time)) else {
                     return Some(Expect::Unspecified);
                 };
                 return self.restore(

@@ -137,7 +137,7 @@ impl Change<'_> {
     pub(super) fn roll_back(&mut self, path: &[Name], then: &State) -> Option<Expect> {
         let (history, now, user) = (self.history, self.history.now(), self.user);
         let (base, root) = now.start(user, path)?;
-        if !then.is_live(root) || !self.is_plain(path) {
+        if !then.is_live(root) || !self.is_plain(path) || !now.keeps(then.time) {
             return Some(Expect::Unspecified);
         }
         let Some(folder) = then.descend(root, &path[base.len()..]) else {
