@@ -50,7 +50,7 @@ mod pins;
 mod renewal;
 pub(crate) mod sessions;
 mod signing;
-#[cfg(test)]
+#[cfg(any(test, feature = "testing"))]
 pub(crate) use renewal::NewKeys;
 
 /// The reason of a refusal because a login's first step was made elsewhere or too long ago.

@@ -23,8 +23,9 @@ mod tree;
 mod types;
 mod util;
 
-#[cfg(test)]
-mod testing;
+#[cfg(any(test, feature = "testing"))]
+#[cfg_attr(not(test), expect(dead_code, reason = "other crates use only a part"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 

@@ -50,10 +50,13 @@ use crate::transport::pinning::Pinned;
 use crate::transport::{Answer, Credentials, PeersTransport, Transport};
 use crate::types::clock::LogClock;
 
+mod facade;
 pub(crate) mod peers;
 mod recovery;
 mod retention;
 pub(crate) mod signing;
+
+pub use self::facade::TestCluster;
 
 /// Log time when the cluster begins, in milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
@@ -65,6 +68,15 @@ type Interrupt = Box<dyn FnMut() -> Option<Status> + Send>;
 /// What a test does to an answer.
 type Tamper<T> = Mutex<Option<Box<dyn FnMut(&mut T) + Send>>>;
 
+/// How the cluster is unavailable.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outage {
+    /// Reads, listings and submissions fail.
+    Unreachable,
+    /// Submissions are applied, but fail.
+    LostReplies,
+}
+
 pub(crate) struct FakeCluster {
     pub(crate) cluster: ClusterId,
     descriptor: SignedDescriptor,
@@ -74,6 +86,7 @@ pub(crate) struct FakeCluster {
     signing: Option<signing::Signing>,
     pub(crate) nodes: Vec<(NodeId, IdentityKey)>,
     state: Mutex<State>,
+    outage: Mutex<Option<Outage>>,
     /// How many calls there were, by name.
     pub(crate) calls: Mutex<BTreeMap<&'static str, u64>>,
     pub(crate) chunk_bytes: AtomicU64,
@@ -181,6 +194,7 @@ impl FakeCluster {
                 snapshots: BTreeMap::new(),
                 successors: Vec::new(),
             }),
+            outage: Mutex::default(),
             calls: Mutex::default(),
             chunk_bytes: AtomicU64::new(0),
             on_read: Mutex::default(),
@@ -359,7 +373,15 @@ impl FakeCluster {
         *self.calls.lock().unwrap().entry(name).or_default() += 1;
     }
 
+    fn fail_during(&self, outage: Outage) -> Result<(), Status> {
+        if *self.outage.lock().unwrap() == Some(outage) {
+            return Err(Status::unavailable("an outage"));
+        }
+        Ok(())
+    }
+
     fn principal(&self, tables: &MemoryTables, session: &Credentials) -> Result<Caller, Status> {
+        self.fail_during(Outage::Unreachable)?;
         let proof = session.proof();
         // The proof's time is by the real clock; its form and signature are what matters here.
         let (bytes, _): (Vec<u8>, coffer_model::signing::Signature) =
@@ -782,12 +804,14 @@ fn tampered<T>(tamper: &Tamper<T>, mut answer: T) -> T {
 impl FakeCluster {
     fn submit_now(&self, request: &pb::SubmitRequest) -> Result<pb::SubmitResponse, Status> {
         self.called("submit");
+        self.fail_during(Outage::Unreachable)?;
         let answer = self.on_submit.lock().unwrap().as_mut().and_then(|hook| hook());
         if let Some(answer) = answer {
             return Err(answer);
         }
         match self.apply(Command::Submission(request.submission.to_vec())) {
             Reply::Bundle { outcomes, revision, .. } => {
+                self.fail_during(Outage::LostReplies)?;
                 let position = self.position(revision);
                 Ok(pb::SubmitResponse { outcomes: encode(&outcomes).into(), revision, position })
             }

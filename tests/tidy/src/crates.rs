@@ -38,12 +38,25 @@ const FORBIDDEN: &[(&str, &str)] = &[
     ("crates/client", "openraft rocksdb"),
 ];
 
-/// The names in a crate's `[dependencies]`.
+/// The names in a crate's `[dependencies]`, except those that only its feature `testing` adds.
 fn dependencies(dir: &str) -> Vec<String> {
     let manifest = read(format!("{dir}/Cargo.toml"));
     let (_, table) = manifest.split_once("\n[dependencies]\n").unwrap();
     let lines = table.lines().take_while(|line| !line.starts_with('['));
-    lines.filter_map(|line| Some(line.split_once(['.', ' '])?.0.to_owned())).collect()
+    let testing = manifest.lines().find(|line| line.starts_with("testing = ")).unwrap_or_default();
+    let names = lines.filter_map(|line| Some(line.split_once(['.', ' '])?.0.to_owned()));
+    names.filter(|name| !testing.contains(&format!("\"dep:{name}\""))).collect()
+}
+
+/// It would put the state machine into the client.
+#[test]
+fn only_dev_dependencies_enable_the_feature_testing() {
+    for dir in ALLOWED.iter().map(|(dir, _)| *dir).chain([".", "crates/cli"]) {
+        let manifest = read(format!("{dir}/Cargo.toml"));
+        for table in manifest.split("\n[").filter(|it| !it.starts_with("dev-dependencies]")) {
+            assert!(!table.contains("testing\""), "{dir} enables the feature `testing`");
+        }
+    }
 }
 
 #[test]
