@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use anyhow::Result;
 use coffer_client::{AccessChange, AccessChanged, AccessGrant, Session};
 use coffer_model::name::RemotePath;
-use coffer_model::object::Role;
+use coffer_model::object::{Kind, Role};
 use jiff::Zoned;
 use serde_json::json;
 
@@ -61,6 +61,12 @@ impl Share {
         if let Some(restricted) = self.restricted {
             let change = AccessChange::Restrict(restricted == YesNo::Yes);
             session.change_access(&path, &change).await?;
+            if restricted == YesNo::Yes && session.stat(&path).await?.kind != Kind::Directory {
+                output::remark(&format!(
+                    "warning: editors store temporary and backup copies beside {path}, and the users of its directory can read \
+                     those; keep the file in a restricted directory instead"
+                ));
+            }
         }
         let mut changed = AccessChanged::default();
         if let Some(user) = given.clone() {
