@@ -9,7 +9,6 @@ use coffer_model::name::FileName;
 use coffer_model::object::Kind;
 use fuser::{Errno, FileAttr, FileType, INodeNo, TimeOrNow, XattrFlags};
 use nix::libc::{S_IFBLK, S_IFCHR, S_IFIFO, S_IFSOCK};
-use tokio::time::timeout;
 
 use crate::error::Result;
 use crate::inode::{CACHE_TIME, Inode, now_ns, to_ns};
@@ -18,8 +17,6 @@ use crate::vfs::Vfs;
 /// Programs choose their buffer size by this.
 const IO_BYTES: u32 = 1 << 20;
 pub(crate) const BLOCK_BYTES: u32 = 4096;
-/// `df` lists every mount, and must not hang on this one.
-const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of files is not limited.
 pub(crate) const FILES_FREE: u64 = 1 << 32;
 /// Other attributes belong to a machine and its kernel.
@@ -176,8 +173,8 @@ impl Vfs {
         length: Option<u64>,
         change: AttrChange,
     ) -> Result<()> {
-        self.check_accepting()?;
         if inode.info().kind == Kind::Directory {
+            self.check_accepting(&self.path(inode)?)?;
             if !self.try_queue_attributes(inode, &change) {
                 Box::pin(self.store_attributes(inode, &change)).await?;
             }
@@ -190,11 +187,13 @@ impl Vfs {
         if file.draft.is_none() {
             self.open_draft(&mut file, false).await?;
         }
-        let is_deferred =
-            file.is_queued || file.writers > 0 && (file.is_dirty() || length.is_some());
-        let draft = file.draft()?;
+        let (is_queued, has_writers) = (file.is_queued, file.writers > 0);
+        let draft = self.accepting_draft(&mut file)?;
+        let is_deferred = is_queued
+            || has_writers && (draft.is_dirty() || draft.is_placeholder() || length.is_some());
         draft.check_writable()?;
         if let Some(length) = length {
+            self.check_room(draft).await?;
             Box::pin(draft.set_length(length)).await?;
         }
         draft.change_attributes(change)?;
@@ -202,7 +201,7 @@ impl Vfs {
         if file.writers == 0 {
             file.draft()?.unpin();
         }
-        if is_deferred { Ok(()) } else { file.commit().await }
+        if is_deferred { Ok(()) } else { file.commit_or_revert().await }
     }
 
     async fn store_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> Result<()> {
@@ -211,8 +210,7 @@ impl Vfs {
         let info = self.session.change_attributes(&self.path(directory)?, change).await?;
         self.check_directory(directory, info.id)?;
         let mut state = directory.state();
-        let has_access_list = state.info.has_access_list;
-        state.set_info(coffer_client::InodeInfo { has_access_list, ..info });
+        state.set_info(info);
         state.verified = state.verified.max(asked);
         Ok(())
     }
@@ -274,16 +272,10 @@ impl Vfs {
     /// Returns the numbers of blocks, free blocks and files.
     pub(crate) async fn statfs(&self, number: u64) -> (u64, u64, u64) {
         let path = self.inodes.get(number).and_then(|inode| self.path(&inode));
-        let home =
-            path.as_ref().unwrap_or(&self.options.root).home().unwrap_or(self.session.name());
-        let mut usage = self.usage.get(home);
-        if usage.is_none_or(|(at, _)| at.elapsed() > CACHE_TIME)
-            && let Ok(Ok(current)) = timeout(USAGE_TIMEOUT, self.session.usage_of(home)).await
-        {
-            self.usage.insert(home.clone(), *usage.insert((Instant::now(), current)));
-        }
+        let path = path.unwrap_or_else(|_| self.root.path());
+        let usage = self.usage(path.home().unwrap_or(self.session.name()), CACHE_TIME).await;
         let (used, files, quota) =
-            usage.map_or((0, 0, None), |(_, it)| (it.used_bytes, it.used_inodes, it.quota_bytes));
+            usage.map_or((0, 0, None), |it| (it.used_bytes, it.used_inodes, it.quota_bytes));
         let total =
             quota.unwrap_or(used.saturating_add(self.cluster_free_bytes.load(Ordering::Relaxed)));
         let free = total.saturating_sub(used) / u64::from(BLOCK_BYTES);

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use coffer_client::ClientError;
+use coffer_client::{AccessRisk, ClientError};
 use coffer_model::name::NameError;
 use coffer_model::text::one_line;
 use fuser::Errno;
@@ -25,8 +25,8 @@ pub enum MountError {
     /// The connection to the kernel failed.
     #[error("the FUSE session failed")]
     Fuse(#[source] io::Error),
-    /// Changes were lost at the end.
-    #[error("the latest changes to these files were not stored: {}", files.join(", "))]
+    /// Changes were discarded, or could not be stored at the end.
+    #[error("changes to these files were not stored: {}", files.join(", "))]
     Unstored {
         /// Their remote paths.
         files: Vec<String>,
@@ -37,6 +37,7 @@ pub enum MountError {
 #[derive(Debug, Clone)]
 pub(crate) enum Error {
     Errno(Errno),
+    Access(AccessRisk),
     Client(ClientError),
 }
 

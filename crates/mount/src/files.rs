@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use coffer_client::{LENGTH_MAX, Lookup};
+use coffer_client::{Draft, LENGTH_MAX, Lookup};
 use fuser::{Errno, FopenFlags, OpenAccMode, OpenFlags};
 use nix::libc::O_TRUNC;
 
@@ -24,8 +24,10 @@ impl Vfs {
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
         let lookup = Box::pin(self.session_of(inode).lookup(&path, to_read)).await?;
         let (known, is_root) = (inode.info(), inode.state().link.is_none());
+        // A directory that only leads to shares can become a share.
+        let is_any = is_root && known.id.is_none();
         match lookup.info {
-            Some(info) if info.kind == known.kind && (is_root || info.id == known.id) => Ok(lookup),
+            Some(info) if info.kind == known.kind && (is_any || info.id == known.id) => Ok(lookup),
             _ => Err(Errno::ESTALE.into()),
         }
     }
@@ -45,6 +47,16 @@ impl Vfs {
         file.publish();
         inode.state().verified = asked;
         Ok(())
+    }
+
+    /// The file's draft, unless further changes to it could not be stored.
+    pub(crate) fn accepting_draft<'a>(&self, file: &'a mut FileGuard<'_>) -> Result<&'a mut Draft> {
+        if let Some(errno) = file.rejection {
+            return Err(errno.into());
+        }
+        let draft = file.draft()?;
+        self.check_accepting(draft.path())?;
+        Ok(draft)
     }
 
     /// Every open asks the cluster, which gives close-to-open consistency between machines.
@@ -75,10 +87,14 @@ impl Vfs {
             return Err(Errno::ESTALE.into());
         }
         if writes {
-            file.draft()?.check_writable()?;
+            let draft = self.accepting_draft(&mut file)?;
+            draft.check_writable()?;
+            self.check_storable(draft).await?;
+        }
+        if flags.acc_mode() != OpenAccMode::O_WRONLY {
+            inode.state().read = Some(tokio::time::Instant::now());
         }
         if truncates {
-            self.check_accepting()?;
             // The queue would otherwise store the empty file instead of the content that was closed.
             if file.is_queued {
                 file.commit().await?;
@@ -107,9 +123,12 @@ impl Vfs {
             return Err(Errno::EFBIG.into());
         }
         let mut file = self.lock_file(&self.inodes.get(number)?).await;
-        self.check_accepting()?;
-        file.draft()?.write(offset, bytes).await?;
+        let draft = self.accepting_draft(&mut file)?;
+        self.check_room(draft).await?;
+        draft.write(offset, bytes).await?;
         file.mark_written();
+        // A small write can change a large slot, so its cost is known only now.
+        self.check_room(file.draft()?).await?;
         Ok(count)
     }
 
@@ -126,9 +145,15 @@ impl Vfs {
         if file.try_queue() { Ok(()) } else { file.commit().await }
     }
 
+    /// Waits for the queue too, but reports only what happened to this file.
     pub(crate) async fn fsync(&self, number: u64) -> Result<()> {
-        self.sync().await?;
-        self.lock_file(&self.inodes.get(number)?).await.commit().await
+        let inode = self.inodes.get(number)?;
+        if let Ok(path) = self.path(&inode) {
+            self.drain_queue(&path).await;
+        }
+        let committed = self.lock_file(&inode).await.commit().await;
+        let is_lost = std::mem::take(&mut inode.state().has_lost_changes);
+        committed.and(if is_lost { Err(Errno::EIO.into()) } else { Ok(()) })
     }
 
     /// Called some time after the last `close` and `munmap` of a handle. Nobody gets its result.

@@ -16,9 +16,9 @@ use fuser::{
     BsdFileFlags, Errno, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, InitFlags,
     KernelConfig, LockOwner, OpenFlags, Owner, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite, ReplyXattr,
-    Request, TimeOrNow, WriteFlags, XattrFlags,
+    Request, RequestId, TimeOrNow, WriteFlags, XattrFlags,
 };
-use nix::libc::{O_EXCL, S_IFMT};
+use nix::libc::{O_EXCL, O_TRUNC, S_IFMT};
 use tokio::runtime::Handle;
 
 use crate::attributes::{BLOCK_BYTES, Entry, FILES_FREE, SPECIAL, SetAttr};
@@ -34,8 +34,16 @@ const PERMISSION_BITS: u32 = 0o7777;
 pub(crate) struct Adapter(pub(crate) Arc<Vfs>, pub(crate) Handle);
 
 /// Runs `$operation`, in which `?` fails the request, and then `$answer` with its value. `by_path` keeps paths from changing
-/// meanwhile. This is a macro because fuser's reply types share no trait.
+/// meanwhile. `reading` does that too, and lets a signal abandon the operation. This is a macro because fuser's reply types share
+/// no trait.
 macro_rules! serve {
+    (reading $request:ident, $adapter:ident, $reply:ident, |$vfs:ident| $operation:expr, $($answer:tt)+) => {{
+        let caller = ($request.request_id(), $request.pid());
+        serve!($adapter, $reply, |$vfs| $vfs.interrupts.allow(caller, async {
+            let _paths = $vfs.paths.read().await;
+            $operation
+        }).await, $($answer)+)
+    }};
     (by_path $adapter:ident, $reply:ident, |$vfs:ident| $operation:expr, $($answer:tt)+) => {
         serve!($adapter, $reply, |$vfs| {
             let _paths = $vfs.paths.read().await;
@@ -120,9 +128,13 @@ impl Filesystem for Adapter {
         Ok(())
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn interrupt(&self, _: &Request, request: RequestId) -> std::result::Result<(), Errno> {
+        self.0.interrupts.interrupt(request)
+    }
+
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let name = parse(name);
-        serve!(by_path self, reply, |vfs| vfs.lookup(parent.0, &name?).await,
+        serve!(reading request, self, reply, |vfs| vfs.lookup(parent.0, &name?).await,
             |inode| send_entry(reply, &vfs.entry(&inode, CACHE_TIME)));
     }
 
@@ -130,8 +142,8 @@ impl Filesystem for Adapter {
         self.0.inodes.forget(ino.0, lookups);
     }
 
-    fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        serve!(by_path self, reply, |vfs| vfs.getattr(ino.0).await,
+    fn getattr(&self, request: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        serve!(reading request, self, reply, |vfs| vfs.getattr(ino.0).await,
             |(valid, attr)| reply.attr(&valid, &attr));
     }
 
@@ -160,8 +172,9 @@ impl Filesystem for Adapter {
             |(valid, attr)| reply.attr(&valid, &attr));
     }
 
-    fn readlink(&self, _: &Request, ino: INodeNo, reply: ReplyData) {
-        serve!(by_path self, reply, |vfs| vfs.readlink(ino.0).await, |target| reply.data(&target));
+    fn readlink(&self, request: &Request, ino: INodeNo, reply: ReplyData) {
+        serve!(reading request, self, reply, |vfs| vfs.readlink(ino.0).await,
+            |target| reply.data(&target));
     }
 
     fn mknod(
@@ -275,7 +288,12 @@ impl Filesystem for Adapter {
 
     fn open(&self, request: &Request, ino: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
         let pid = request.pid();
-        serve!(by_path self, reply, |vfs| vfs.open(ino.0, flags, pid).await,
+        // A truncation may commit the file first.
+        if flags.0 & O_TRUNC != 0 {
+            return serve!(by_path self, reply, |vfs| vfs.open(ino.0, flags, pid).await,
+                |(handle, flags)| reply.opened(FileHandle(handle), flags));
+        }
+        serve!(reading request, self, reply, |vfs| vfs.open(ino.0, flags, pid).await,
             |(handle, flags)| reply.opened(FileHandle(handle), flags));
     }
 
@@ -294,7 +312,7 @@ impl Filesystem for Adapter {
 
     fn read(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         _: FileHandle,
         offset: u64,
@@ -303,7 +321,20 @@ impl Filesystem for Adapter {
         _: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        serve!(self, reply, |vfs| vfs.read(ino.0, offset, size).await, |bytes| reply.data(&bytes));
+        let caller = (request.request_id(), request.pid());
+        serve!(
+            self,
+            reply,
+            |vfs| {
+                let read = vfs.read(ino.0, offset, size);
+                // Reading a changed file may commit it.
+                if vfs.files.is_dirty(ino.0) {
+                    return read.await;
+                }
+                vfs.interrupts.allow(caller, read).await
+            },
+            |bytes| reply.data(&bytes)
+        );
     }
 
     fn write(
@@ -330,20 +361,20 @@ impl Filesystem for Adapter {
         serve!(self, reply, |vfs| vfs.fsync(ino.0).await, |()| reply.ok());
     }
 
-    fn opendir(&self, _: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        serve!(by_path self, reply, |vfs| vfs.open_directory(ino.0).await,
+    fn opendir(&self, request: &Request, ino: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        serve!(reading request, self, reply, |vfs| vfs.open_directory(ino.0).await,
             |handle| reply.opened(FileHandle(handle), FopenFlags::empty()));
     }
 
     fn readdirplus(
         &self,
-        _: &Request,
+        request: &Request,
         ino: INodeNo,
         handle: FileHandle,
         offset: u64,
         mut reply: ReplyDirectoryPlus,
     ) {
-        serve!(by_path self, reply,
+        serve!(reading request, self, reply,
             |vfs| vfs.read_directory((ino.0, handle.0), offset, &mut reply).await, |()| reply.ok());
     }
 
@@ -359,8 +390,8 @@ impl Filesystem for Adapter {
         reply.ok();
     }
 
-    fn fsyncdir(&self, _: &Request, _: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
-        serve!(self, reply, |vfs| vfs.sync().await, |()| reply.ok());
+    fn fsyncdir(&self, _: &Request, ino: INodeNo, _: FileHandle, _: bool, reply: ReplyEmpty) {
+        serve!(self, reply, |vfs| vfs.sync_directory(ino.0).await, |()| reply.ok());
     }
 
     fn statfs(&self, _: &Request, ino: INodeNo, reply: ReplyStatfs) {
@@ -386,14 +417,21 @@ impl Filesystem for Adapter {
             |()| reply.ok());
     }
 
-    fn getxattr(&self, _: &Request, ino: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+    fn getxattr(
+        &self,
+        request: &Request,
+        ino: INodeNo,
+        name: &OsStr,
+        size: u32,
+        reply: ReplyXattr,
+    ) {
         let name = name.as_bytes().to_vec();
-        serve!(by_path self, reply, |vfs| vfs.getxattr(ino.0, &name).await,
+        serve!(reading request, self, reply, |vfs| vfs.getxattr(ino.0, &name).await,
             |value| send_xattr(reply, size, &value));
     }
 
-    fn listxattr(&self, _: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
-        serve!(by_path self, reply, |vfs| vfs.xattrs(ino.0).await, |xattrs| {
+    fn listxattr(&self, request: &Request, ino: INodeNo, size: u32, reply: ReplyXattr) {
+        serve!(reading request, self, reply, |vfs| vfs.xattrs(ino.0).await, |xattrs| {
             let names = xattrs.into_keys().flat_map(|name| name.into_iter().chain([0]));
             send_xattr(reply, size, &names.collect::<Vec<u8>>());
         });

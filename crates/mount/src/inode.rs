@@ -19,10 +19,16 @@ pub(crate) const ROOT: u64 = 1;
 /// The directory `.coffer-at`.
 pub(crate) const HISTORY: u64 = 2;
 
+/// The mounted directory at a past revision.
+pub(crate) struct Past {
+    pub(crate) session: Session,
+    pub(crate) root: RemotePath,
+}
+
 pub(crate) struct Inode {
     pub(crate) number: u64,
     /// The past revision that it belongs to, below `.coffer-at`.
-    pub(crate) past: Option<Arc<Session>>,
+    pub(crate) past: Option<Arc<Past>>,
     state: Mutex<State>,
 }
 
@@ -45,6 +51,10 @@ pub(crate) struct State {
     pub(crate) is_open: bool,
     /// Whether `info` has changes that the cluster does not have yet.
     pub(crate) has_queued_attributes: bool,
+    /// Whether its latest changes were discarded after `close` had succeeded, and no `fsync` of it has said so.
+    pub(crate) has_lost_changes: bool,
+    /// When it was last opened for reading. A file that was closed later may be its copy.
+    pub(crate) read: Option<tokio::time::Instant>,
 }
 
 /// Nothing panics while it holds one of this crate's locks.
@@ -72,7 +82,7 @@ pub(crate) fn hash_of(value: impl Hash) -> u64 {
 impl Inode {
     pub(crate) fn new(
         number: u64,
-        past: Option<Arc<Session>>,
+        past: Option<Arc<Past>>,
         info: InodeInfo,
         verified: Instant,
     ) -> Self {
@@ -88,6 +98,8 @@ impl Inode {
             is_removed: false,
             is_open: false,
             has_queued_attributes: false,
+            has_lost_changes: false,
+            read: None,
         };
         Self { number, past, state: Mutex::new(state) }
     }
@@ -101,7 +113,7 @@ impl Inode {
     }
 
     /// Its remote path, given that of the mounted directory.
-    pub(crate) fn path(self: &Arc<Self>, root: &RemotePath) -> Result<RemotePath> {
+    pub(crate) fn path(self: &Arc<Self>, root: RemotePath) -> Result<RemotePath> {
         let (mut names, mut at) = (Vec::new(), Arc::clone(self));
         while names.len() <= PATH_DEPTH_MAX {
             let link = {
@@ -112,10 +124,7 @@ impl Inode {
                 state.link.clone()
             };
             let Some((parent, name)) = link else {
-                return Ok(names
-                    .into_iter()
-                    .rev()
-                    .try_fold(root.clone(), |path, name| path.join(name))?);
+                return Ok(names.into_iter().rev().try_fold(root, |path, name| path.join(name))?);
             };
             names.push(name);
             at = parent;
@@ -191,7 +200,7 @@ impl Inodes {
         asked: Instant,
         is_counted: bool,
     ) -> Arc<Inode> {
-        let revision = parent.past.as_ref().and_then(|past| past.revision());
+        let revision = parent.past.as_ref().and_then(|past| past.session.revision());
         let key =
             info.id.map_or_else(|| hash_of((parent.number, name)), |id| hash_of((revision, id)));
         let (inode, is_new) = self.intern(key, parent.past.clone(), info, asked, is_counted);
@@ -205,14 +214,15 @@ impl Inodes {
     }
 
     /// The mounted directory at a past revision.
-    pub(crate) fn past_root(&self, past: Arc<Session>, info: InodeInfo) -> Arc<Inode> {
-        self.intern(hash_of((HISTORY, past.revision())), Some(past), info, Instant::now(), true).0
+    pub(crate) fn past_root(&self, past: Arc<Past>, info: InodeInfo) -> Arc<Inode> {
+        let key = hash_of((HISTORY, past.session.revision()));
+        self.intern(key, Some(past), info, Instant::now(), true).0
     }
 
     fn intern(
         &self,
         key: u64,
-        past: Option<Arc<Session>>,
+        past: Option<Arc<Past>>,
         info: InodeInfo,
         asked: Instant,
         is_counted: bool,

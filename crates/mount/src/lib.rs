@@ -7,16 +7,24 @@
 #![recursion_limit = "256"]
 
 mod attributes;
+mod commits;
 mod error;
 mod files;
 mod fuse;
+mod homes;
 mod inode;
+mod interrupts;
 mod listing;
 mod mount_point;
 mod namespace;
 mod open_files;
 mod queued_attributes;
+mod root;
+mod unlink;
 mod vfs;
+
+#[cfg(test)]
+mod tests;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,7 +33,6 @@ use std::time::Duration;
 
 use coffer_client::{ClientError, Moment, Session};
 use coffer_model::name::RemotePath;
-use coffer_model::object::Kind;
 use fuser::{Config, MountOption, SessionACL, SessionUnmounter};
 use tokio::runtime::Handle;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -87,12 +94,6 @@ impl Mount {
         options: MountOptions,
     ) -> Result<Self, MountError> {
         let dir = mount_point::prepare(dir, options.notify)?;
-        let what = options.root.to_string();
-        let root = match session.lookup(&options.root, false).await?.info {
-            Some(info) if info.kind == Kind::Directory => info,
-            Some(_) => return Err(ClientError::NotADirectory { what }.into()),
-            None => return Err(ClientError::NotFound { what }.into()),
-        };
         let mut config = Config::default();
         config.acl = if options.allow_other { SessionACL::All } else { SessionACL::Owner };
         config.n_threads = Some(THREADS);
@@ -105,7 +106,7 @@ impl Mount {
             MountOption::NoAtime,
             if options.read_only { MountOption::RO } else { MountOption::RW },
         ];
-        let vfs = Arc::new(Vfs::new(session, options, root));
+        let vfs = Arc::new(Vfs::new(session, options).await?);
         let adapter = Adapter(Arc::clone(&vfs), Handle::current());
         let mounted = spawn_blocking(move || {
             fuser::Session::new(adapter, &dir, &config)

@@ -1,27 +1,21 @@
-//! The drafts of open files, and when they are committed. All handles of a file share one draft. It outlives them for as long as
-//! it has changes that may still be stored.
+//! The drafts of open files. All handles of a file share one draft. It outlives them for as long as it has changes that may still
+//! be stored.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use coffer_client::{ClientError, Draft};
+use coffer_model::name::RemotePath;
 use fuser::Errno;
-use futures_util::future::join_all;
 use tokio::sync::{Notify, OwnedMutexGuard};
-use tokio::time::sleep;
+use tokio::time::Instant;
 
 use crate::error::{Result, errno_of};
 use crate::inode::{CACHE_TIME, Inode, lock};
 use crate::vfs::Vfs;
 
-/// Changes to a file that stays open are committed after this time.
-const DIRTY_TIME_MAX: Duration = Duration::from_secs(60);
-const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// How long `--write-back` collects closed files, so that they share bundles and uploads.
-const BATCH_TIME: Duration = Duration::from_millis(100);
 /// With more files open or queued, `--write-back` commits on `close`.
 const QUEUED_MAX: usize = 1024;
 /// The user is warned about a file that gets this many versions within the period.
@@ -34,26 +28,29 @@ type Shared = Arc<tokio::sync::Mutex<OpenFile>>;
 pub(crate) struct OpenFiles {
     files: Mutex<HashMap<u64, Shared>>,
     /// The path of each file with uncommitted changes.
-    dirty: Mutex<HashMap<u64, String>>,
-    /// With `--write-back`: the errors of closed files that are being retried.
-    failed: Mutex<BTreeMap<u64, Errno>>,
-    /// Closed files that can never be stored, and whether `fsync` has yet to report one.
-    lost: Mutex<Vec<String>>,
-    has_unreported_loss: AtomicBool,
-    queued: Notify,
+    dirty: Mutex<HashMap<u64, RemotePath>>,
+    /// With `--write-back`: something is waiting for the next batch.
+    pub(crate) queued: Notify,
 }
 
 impl OpenFiles {
-    pub(crate) fn wake_queue(&self) {
-        self.queued.notify_one();
+    pub(crate) fn is_dirty(&self, number: u64) -> bool {
+        lock(&self.dirty).contains_key(&number)
     }
 
-    pub(crate) fn note_lost(&self, path: String) {
-        let mut lost = lock(&self.lost);
-        if lost.len() < QUEUED_MAX {
-            lost.push(path);
-        }
-        self.has_unreported_loss.store(true, Ordering::Relaxed);
+    pub(crate) fn dirty_numbers(&self) -> Vec<u64> {
+        lock(&self.dirty).keys().copied().collect()
+    }
+
+    /// The paths of the files whose written data is not stored.
+    pub(crate) fn unstored(&self) -> Vec<RemotePath> {
+        let dirty = lock(&self.dirty).clone();
+        let files = lock(&self.files);
+        let is_only_opened = |number: &u64| {
+            let file = files.get(number).and_then(|file| file.try_lock().ok());
+            file.is_some_and(|file| file.handles > 0 && file.written.is_none())
+        };
+        dirty.into_iter().filter(|(number, _)| !is_only_opened(number)).map(|it| it.1).collect()
     }
 }
 
@@ -70,6 +67,8 @@ pub(crate) struct OpenFile {
     /// Its key among the uncommitted new files.
     pub(crate) new_name: Option<(u64, String)>,
     pub(crate) failed_at: Option<Instant>,
+    /// Why its last commit failed, if retrying is unlikely to help. Writes then fail too.
+    pub(crate) rejection: Option<Errno>,
     versions: (Instant, u32),
 }
 
@@ -103,40 +102,70 @@ impl OpenFile {
         self.draft.as_ref().is_some_and(Draft::is_dirty)
     }
 
+    pub(crate) fn is_in_home_of(&self, path: &RemotePath) -> bool {
+        self.draft.as_ref().is_some_and(|draft| draft.path().home() == path.home())
+    }
+
     pub(crate) fn mark_written(&mut self) {
-        self.written.get_or_insert_with(Instant::now);
+        if self.written.is_none() {
+            self.written = Some(Instant::now());
+            self.inode.state().has_lost_changes = false;
+        }
     }
 }
 
 impl FileGuard<'_> {
-    /// Commits the draft. It is kept after a failure.
+    /// Commits the draft. After a failure it is kept for a retry, or discarded and recorded as lost.
     pub(crate) async fn commit(&mut self) -> Result<()> {
+        let Err(error) = self.store().await else { return Ok(()) };
+        let (vfs, file) = (self.vfs, &mut *self.file);
+        let Some(draft) = file.draft.as_ref().filter(|draft| draft.is_dirty()) else {
+            return Err(error.into());
+        };
+        vfs.notify(format!("cannot store {}: {error}", draft.path()));
+        vfs.homes.note_error(&error);
+        let is_final = matches!(
+            error,
+            ClientError::Denied { .. } | ClientError::Exists { .. } | ClientError::NotFound { .. }
+        );
+        let is_over_quota = matches!(error, ClientError::QuotaExceeded { .. });
+        (file.failed_at, file.rejection) =
+            (Some(Instant::now()), is_final.then(|| errno_of(&error)));
+        if !is_final && (file.is_queued || file.writers == 0 && error.is_temporary()) {
+            vfs.homes.note_stuck(file.inode.number, draft.path(), errno_of(&error));
+        } else if file.handles == 0 && (is_final || is_over_quota) {
+            vfs.homes.note_lost(draft.path(), file.is_queued);
+            file.inode.state().has_lost_changes = file.is_queued;
+            self.discard();
+        } else {
+            vfs.homes.forget_stuck(file.inode.number);
+        }
+        Err(error.into())
+    }
+
+    /// Commits a change whose caller gets the result. If the draft has no other changes or users, a failure takes it back.
+    pub(crate) async fn commit_or_revert(&mut self) -> Result<()> {
+        if self.was_dirty || self.handles > 0 {
+            return self.commit().await;
+        }
+        Ok(self.store().await.inspect_err(|_| self.discard())?)
+    }
+
+    async fn store(&mut self) -> std::result::Result<(), ClientError> {
         let (vfs, file) = (self.vfs, &mut *self.file);
         let Some(draft) = file.draft.as_mut().filter(|draft| draft.is_dirty()) else {
             return Ok(());
         };
         self.was_dirty = true;
-        if let Err(error) = Box::pin(draft.commit()).await {
-            file.failed_at = Some(Instant::now());
-            vfs.notify(format!("cannot store {}: {error}", draft.path()));
-            let is_final = matches!(
-                error,
-                ClientError::Denied { .. }
-                    | ClientError::Exists { .. }
-                    | ClientError::NotFound { .. }
-            );
-            let is_over_quota = matches!(error, ClientError::QuotaExceeded { .. });
-            if file.is_queued && !is_final {
-                lock(&vfs.files.failed).insert(file.inode.number, errno_of(&error));
-            } else if file.handles == 0 && (is_final || is_over_quota) {
-                // No `close` has reported the loss of these.
-                if file.is_queued || vfs.is_stopping.load(Ordering::Relaxed) {
-                    vfs.files.note_lost(draft.path().to_string());
-                }
-                self.discard();
-            }
-            return Err(error.into());
+        let result = Box::pin(draft.commit()).await;
+        if draft.is_dirty() {
+            return result;
         }
+        // A failure after this point has left the content in a conflict copy.
+        if file.failed_at.take().is_some() {
+            vfs.homes.forget_stuck(file.inode.number);
+        }
+        file.rejection = None;
         if draft.take_conflict() {
             let path = draft.path();
             vfs.notify(format!(
@@ -152,24 +181,26 @@ impl FileGuard<'_> {
             let path = draft.path();
             vfs.notify(format!("warning: {path} got {VERSIONS_MAX} versions within an hour; each counts towards the quota"));
         }
-        Ok(())
+        result
     }
 
-    /// With `--write-back`, leaves the commit to the background, unless too much is waiting there. Returns whether it did.
+    /// With `--write-back`, leaves the commit to the background, unless too much is waiting there or the quota is full.
+    /// Returns whether it did.
     pub(crate) fn try_queue(&mut self) -> bool {
         let vfs = self.vfs;
         let has_room = vfs.options.write_back
+            && self.draft.as_ref().is_some_and(|draft| vfs.homes.has_room(draft))
             && lock(&vfs.files.dirty).len() <= QUEUED_MAX
             && !vfs.budget.is_exhausted();
         if has_room {
             self.file.is_queued = true;
-            vfs.files.wake_queue();
+            vfs.files.queued.notify_one();
         }
         has_room
     }
 
     /// Drops the draft with its changes.
-    pub(crate) fn discard(&mut self) {
+    fn discard(&mut self) {
         self.file.draft = None;
         let mut state = self.file.inode.state();
         state.cached_tag = 0;
@@ -185,7 +216,7 @@ impl FileGuard<'_> {
         }
         let mut state = inode.state();
         if self.was_dirty || draft.is_dirty() {
-            state.verified = Instant::now();
+            state.verified = std::time::Instant::now();
             // The kernel's cache has this machine's own writes.
             if state.cached_tag == state.info.version_tag {
                 state.cached_tag = info.version_tag;
@@ -202,12 +233,15 @@ impl Drop for FileGuard<'_> {
         let (vfs, file) = (self.vfs, &mut *self.file);
         let number = file.inode.number;
         match file.draft.as_ref().filter(|draft| draft.is_dirty()) {
-            Some(_) if self.was_dirty => {}
-            Some(draft) => drop(lock(&vfs.files.dirty).insert(number, draft.path().to_string())),
+            Some(draft) => {
+                lock(&vfs.files.dirty).entry(number).or_insert_with(|| draft.path().clone());
+            }
             None if self.was_dirty => {
-                (file.written, file.is_queued, file.failed_at) = (None, false, None);
+                if file.failed_at.take().is_some() {
+                    vfs.homes.forget_stuck(number);
+                }
+                (file.written, file.is_queued, file.rejection) = (None, false, None);
                 lock(&vfs.files.dirty).remove(&number);
-                lock(&vfs.files.failed).remove(&number);
             }
             None => {}
         }
@@ -239,6 +273,7 @@ impl Vfs {
             is_queued: false,
             new_name: None,
             failed_at: None,
+            rejection: None,
             versions: (Instant::now(), 0),
         };
         let shared = Arc::clone(
@@ -249,93 +284,13 @@ impl Vfs {
         self.guard(shared.lock_owned().await)
     }
 
+    /// The same for a file that is open or has changes.
+    pub(crate) async fn lock_known_file(&self, number: u64) -> Option<FileGuard<'_>> {
+        let shared = lock(&self.files.files).get(&number).cloned()?;
+        Some(self.guard(shared.lock_owned().await))
+    }
+
     fn guard(&self, file: OwnedMutexGuard<OpenFile>) -> FileGuard<'_> {
         FileGuard { vfs: self, was_dirty: file.is_dirty(), file }
-    }
-
-    /// Fails while changes that `close` has acknowledged cannot be stored, and during shutdown.
-    pub(crate) fn check_accepting(&self) -> Result<()> {
-        if self.is_stopping.load(Ordering::Relaxed) {
-            return Err(Errno::EIO.into());
-        }
-        lock(&self.files.failed).values().next().map_or(Ok(()), |errno| Err((*errno).into()))
-    }
-
-    /// Commits the dirty files that match, concurrently so that they share bundles.
-    async fn commit_where(&self, matches: impl Fn(&OpenFile) -> bool) -> Result<()> {
-        let numbers: Vec<u64> = lock(&self.files.dirty).keys().copied().collect();
-        let commit = async |number: u64| {
-            let shared = lock(&self.files.files).get(&number).cloned();
-            let Some(shared) = shared else { return Ok(()) };
-            let mut file = self.guard(shared.lock_owned().await);
-            if matches(&file) { file.commit().await } else { Ok(()) }
-        };
-        join_all(numbers.into_iter().map(commit)).await.into_iter().collect()
-    }
-
-    /// With `--write-back`, waits until every closed file and queued attribute is stored.
-    pub(crate) async fn drain_queue(&self) -> Result<()> {
-        if !self.options.write_back {
-            return Ok(());
-        }
-        let (files, attributes) =
-            tokio::join!(self.commit_where(|file| file.is_queued), self.commit_attributes());
-        files.and(attributes)
-    }
-
-    /// The same, but it also fails once for the closed files that were lost.
-    pub(crate) async fn sync(&self) -> Result<()> {
-        let drained = self.drain_queue().await;
-        let has_loss = self.files.has_unreported_loss.swap(false, Ordering::Relaxed);
-        drained.and(if has_loss { Err(Errno::EIO.into()) } else { Ok(()) })
-    }
-
-    /// Commits the queued files in batches, for ever.
-    pub(crate) async fn commit_batches(&self) {
-        loop {
-            self.files.queued.notified().await;
-            sleep(BATCH_TIME).await;
-            // Each failure has been shown, and is retried when it is due.
-            let files = self.commit_where(|file| file.is_queued && file.failed_at.is_none());
-            let _ = tokio::join!(files, self.commit_attributes());
-        }
-    }
-
-    pub(crate) async fn commit_due(&self) {
-        let is_due = |file: &OpenFile| match file.failed_at {
-            Some(at) => {
-                at.elapsed() >= RETRY_AFTER && (file.handles == 0 || file.written.is_some())
-            }
-            None => file.written.is_some_and(|at| at.elapsed() >= DIRTY_TIME_MAX),
-        };
-        // Each failure has been shown, and is retried.
-        let _ = tokio::join!(self.commit_where(is_due), self.commit_attributes());
-    }
-
-    /// Commits what is left. After an unmount every file is closed, even if the kernel has not said so.
-    pub(crate) async fn shut_down(&self, is_unmounted: bool) {
-        self.is_stopping.store(true, Ordering::Relaxed);
-        let is_wanted =
-            |file: &OpenFile| is_unmounted || file.handles == 0 || file.written.is_some();
-        let _ = tokio::join!(self.commit_where(is_wanted), self.commit_attributes());
-    }
-
-    /// The paths of the files whose written data is not stored.
-    pub(crate) fn unstored(&self) -> Vec<String> {
-        let dirty = lock(&self.files.dirty).clone();
-        let files = lock(&self.files.files);
-        let is_only_opened = |number: &u64| {
-            let file = files.get(number).and_then(|file| file.try_lock().ok());
-            file.is_some_and(|file| file.handles > 0 && file.written.is_none())
-        };
-        let mut paths: Vec<_> = dirty
-            .into_iter()
-            .filter(|(number, _)| !is_only_opened(number))
-            .map(|(_, path)| path)
-            .collect();
-        paths.extend(lock(&self.files.lost).iter().cloned());
-        paths.extend(self.unstored_attributes());
-        paths.sort();
-        paths
     }
 }

@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use coffer_client::AttrChange;
+use coffer_client::{AttrChange, ClientError};
+use coffer_model::name::RemotePath;
 use futures_util::future::join_all;
 
 use crate::error::{Error, Result};
@@ -45,26 +46,27 @@ impl Vfs {
         info.owner = change.owner.or(info.owner);
         state.set_info(info);
         (state.verified, state.has_queued_attributes) = (Instant::now(), true);
-        self.files.wake_queue();
+        self.files.queued.notify_one();
         true
     }
 
-    /// Stores the queued changes. One that fails temporarily stays queued; any other failure counts as a lost file.
+    /// Stores the queued changes. Fails if one stays queued for a retry; any other failure is recorded as a loss.
     pub(crate) async fn commit_attributes(&self) -> Result<()> {
         let _storing = self.queued_attributes.storing.lock().await;
         let queued: Vec<_> = lock(&self.queued_attributes.changes).values().cloned().collect();
         let commit = async |(directory, change): (Arc<Inode>, AttrChange)| {
             // It has no path if it was removed.
-            let (path, mut result) = (self.path(&directory).ok(), Ok(()));
-            if let Some(path) = path
+            if let Ok(path) = self.path(&directory)
                 && let Err(error) = self.session.change_attributes(&path, &change).await
             {
                 self.notify(format!("cannot store the attributes of {path}: {error}"));
-                if error.is_temporary() {
+                if error.is_temporary()
+                    || matches!(error, ClientError::SessionExpired)
+                    || self.follow_root().await
+                {
                     return Err(Error::from(error));
                 }
-                self.files.note_lost(path.to_string());
-                result = Err(error.into());
+                self.homes.note_lost(&path, false);
             }
             let mut changes = lock(&self.queued_attributes.changes);
             if changes.get(&directory.number).is_some_and(|(_, latest)| *latest == change) {
@@ -72,17 +74,14 @@ impl Vfs {
                 let mut state = directory.state();
                 (state.verified, state.has_queued_attributes) = (Instant::now(), false);
             }
-            result
+            Ok(())
         };
         join_all(queued.into_iter().map(commit)).await.into_iter().collect()
     }
 
     /// The paths of the directories whose attributes are not stored.
-    pub(crate) fn unstored_attributes(&self) -> Vec<String> {
+    pub(crate) fn unstored_attributes(&self) -> Vec<RemotePath> {
         let changes = lock(&self.queued_attributes.changes);
-        changes
-            .values()
-            .filter_map(|(directory, _)| Some(self.path(directory).ok()?.to_string()))
-            .collect()
+        changes.values().filter_map(|(directory, _)| self.path(directory).ok()).collect()
     }
 }

@@ -3,20 +3,24 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use coffer_client::{ClientError, HomeUsage, InodeInfo, MemoryBudget, Session, Suspicion, Vacancy};
-use coffer_model::name::{FileName, RemotePath, UserName};
+use coffer_client::{ClientError, MemoryBudget, Session, Suspicion, Vacancy};
+use coffer_model::name::{FileName, RemotePath};
 use coffer_service::cache::BoundedCache;
 use fuser::Errno;
 use tokio::sync::RwLock;
+use tokio::time::Instant;
 
 use crate::MountOptions;
 use crate::error::{Error, Result, errno_of};
+use crate::homes::Homes;
 use crate::inode::{CACHE_TIME, HISTORY, Inode, Inodes, lock};
+use crate::interrupts::Interrupts;
 use crate::listing::OpenDirectory;
 use crate::open_files::OpenFiles;
 use crate::queued_attributes::QueuedAttributes;
+use crate::root::Root;
 
 /// The capacity of each cache below.
 const CACHED_MAX: usize = 4096;
@@ -30,11 +34,14 @@ const QUIET_TIME: Duration = Duration::from_secs(60);
 pub(crate) struct Vfs {
     pub(crate) session: Session,
     pub(crate) options: MountOptions,
+    pub(crate) root: Root,
     /// The user and group that own every file without a stored owner.
     pub(crate) owner: (u32, u32),
     pub(crate) budget: MemoryBudget,
     pub(crate) inodes: Inodes,
     pub(crate) files: OpenFiles,
+    pub(crate) homes: Homes,
+    pub(crate) interrupts: Interrupts,
     pub(crate) queued_attributes: QueuedAttributes,
     pub(crate) directories: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<OpenDirectory>>>>,
     pub(crate) next_handle: AtomicU64,
@@ -45,28 +52,34 @@ pub(crate) struct Vfs {
     /// With `--write-back`: hashes of all names ever used in the directories that this mount created.
     pub(crate) own_directories: BoundedCache<u64, Arc<Mutex<HashSet<u64>>>>,
     /// The names in `.coffer-at` that are in use.
-    pub(crate) moments: BoundedCache<FileName, Arc<Session>>,
+    pub(crate) moments: BoundedCache<FileName, Session>,
     /// Threads whose `open` was answered with `ESTALE`, which the kernel retries only once.
     pub(crate) retrying: BoundedCache<u32, ()>,
     /// Shared by operations that use a path, and exclusive while a directory is renamed.
     pub(crate) paths: RwLock<()>,
     /// When the cluster was last unreachable.
     pub(crate) outage: Mutex<Option<Instant>>,
-    pub(crate) usage: BoundedCache<UserName, (Instant, HomeUsage)>,
     pub(crate) cluster_free_bytes: AtomicU64,
     pub(crate) is_stopping: AtomicBool,
     notified: BoundedCache<String, ()>,
 }
 
 impl Vfs {
-    pub(crate) fn new(session: Session, options: MountOptions, root: InodeInfo) -> Self {
-        Self {
+    pub(crate) async fn new(
+        session: Session,
+        options: MountOptions,
+    ) -> std::result::Result<Self, ClientError> {
+        let (root, info) = Root::open(&session, &options.root).await?;
+        Ok(Self {
             session,
             options,
+            root,
             owner: (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw()),
             budget: MemoryBudget::default(),
-            inodes: Inodes::new(root),
+            inodes: Inodes::new(info),
             files: OpenFiles::default(),
+            homes: Homes::default(),
+            interrupts: Interrupts::default(),
             queued_attributes: QueuedAttributes::default(),
             directories: Mutex::default(),
             next_handle: AtomicU64::new(1),
@@ -77,19 +90,18 @@ impl Vfs {
             retrying: BoundedCache::new(CACHED_MAX, Some(CACHE_TIME)),
             paths: RwLock::default(),
             outage: Mutex::default(),
-            usage: BoundedCache::new(CACHED_MAX, None),
             cluster_free_bytes: AtomicU64::default(),
             is_stopping: AtomicBool::default(),
             notified: BoundedCache::new(CACHED_MAX, Some(QUIET_TIME)),
-        }
+        })
     }
 
     pub(crate) fn session_of<'a>(&'a self, inode: &'a Inode) -> &'a Session {
-        inode.past.as_deref().unwrap_or(&self.session)
+        inode.past.as_ref().map_or(&self.session, |past| &past.session)
     }
 
     pub(crate) fn path(&self, inode: &Arc<Inode>) -> Result<RemotePath> {
-        inode.path(&self.options.root)
+        inode.path(inode.past.as_ref().map_or_else(|| self.root.path(), |past| past.root.clone()))
     }
 
     pub(crate) fn check_writable(&self, inode: &Inode) -> Result<()> {
@@ -116,11 +128,22 @@ impl Vfs {
 
     /// The `errno` for a failure. The user is told what that number cannot say.
     pub(crate) async fn errno(&self, error: Error) -> Errno {
-        let error = match error {
-            Error::Errno(errno) => return errno,
-            Error::Client(error) => error,
+        let errno = match error {
+            Error::Errno(errno) => errno,
+            Error::Access(risk) => {
+                self.notify(risk.to_string());
+                Errno::EBUSY
+            }
+            Error::Client(error) => self.note_failure(&error).await,
         };
-        let errno = errno_of(&error);
+        // A guest has no access to the previous path of a share. `ESTALE` makes the kernel repeat the call.
+        let has_moved = [Errno::ESTALE, Errno::EACCES].contains(&errno) && self.follow_root().await;
+        if has_moved { Errno::ESTALE } else { errno }
+    }
+
+    async fn note_failure(&self, error: &ClientError) -> Errno {
+        let errno = errno_of(error);
+        self.homes.note_error(error);
         if matches!(error, ClientError::Unavailable { .. }) && errno == Errno::EIO {
             *lock(&self.outage) = Some(Instant::now());
         }
@@ -129,7 +152,7 @@ impl Vfs {
         {
             self.notify(error.to_string());
         }
-        if let Some(suspicion) = Suspicion::of(&error) {
+        if let Some(suspicion) = Suspicion::of(error) {
             Box::pin(self.session.report(suspicion)).await;
         }
         errno

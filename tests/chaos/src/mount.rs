@@ -70,9 +70,14 @@ impl Mount {
         fs::read_to_string(self.dir.with_extension("log")).unwrap_or_default()
     }
 
+    /// Sends the process a signal.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        Ok(kill_process(Pid::from_child(&self.process), signal)?)
+    }
+
     /// Sends a signal and waits for the process to end.
     pub fn end(&mut self, signal: Signal) -> Result<ExitStatus> {
-        kill_process(Pid::from_child(&self.process), signal)?;
+        self.signal(signal)?;
         wait_for("the mount to end", || Ok(self.process.try_wait()?))
     }
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::{decode, encode};
-use coffer_model::id::InodeId;
+use coffer_model::id::{InodeId, WriteId};
 use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
@@ -183,12 +183,13 @@ impl Session {
         Ok(periods)
     }
 
-    /// One page of the versions of an inode, newest first.
+    /// One page of the versions of an inode, newest first. A placeholder is listed only while it is the newest.
     async fn versions_of(
         &self,
         period: &Period,
         page_size: u32,
         page_token: String,
+        has_newer: bool,
     ) -> Result<(Vec<VersionInfo>, String), ClientError> {
         let (connection, found) = (self.connection(), &period.found);
         if found.kind() == Kind::Directory {
@@ -204,6 +205,11 @@ impl Session {
         for (head, committed) in heads {
             let number = head.leaf.version;
             let info = open_version_info(&connection.cluster, inode, key, &head)?;
+            let is_placeholder =
+                number == 1 && info.length == 0 && head.leaf.write == placeholder_write(inode);
+            if is_placeholder && (has_newer || !versions.is_empty()) {
+                continue;
+            }
             let before = found.versions_before;
             let numbered =
                 |number: u64| if period.is_numbered { before.saturating_add(number) } else { 0 };
@@ -278,7 +284,8 @@ impl Session {
                     return Ok(Page { items, next: Some(token.encode()) });
                 }
                 let left = u32::try_from(wanted - items.len()).unwrap_or(u32::MAX);
-                let asked = self.versions_of(period, left, std::mem::take(&mut page_token)).await;
+                let token = std::mem::take(&mut page_token);
+                let asked = self.versions_of(period, left, token, is_under_way).await;
                 let (versions, next) = match asked {
                     // It was purged while we were on the way.
                     Err(ClientError::NotFound { .. }) => break,
@@ -371,6 +378,11 @@ impl Session {
         let periods = self.periods(path).await?;
         Ok(periods.into_iter().map(|period| period.found.inode()).collect())
     }
+}
+
+/// The write ID of the empty first version with which a mount reserves a file's name.
+pub(crate) fn placeholder_write(inode: InodeId) -> WriteId {
+    WriteId::from_bytes(*inode.as_bytes())
 }
 
 /// A directory that a path has led to counts as one version.

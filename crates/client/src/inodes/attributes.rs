@@ -30,8 +30,6 @@ pub struct InodeInfo {
     pub length: u64,
     /// Differs between any two versions of a file.
     pub version_tag: u64,
-    /// Whether it has an access list of its own.
-    pub has_access_list: bool,
     /// Whether it has `user.*` extended attributes.
     pub has_xattrs: bool,
     /// The stored user and group ID.
@@ -50,7 +48,6 @@ impl InodeInfo {
             mtime_ns: 0,
             length: 0,
             version_tag: 0,
-            has_access_list: false,
             has_xattrs: false,
             owner: None,
             special: None,

@@ -73,6 +73,8 @@ pub struct Draft {
     /// Where a sequential write continues.
     next_offset: u64,
     is_unlinked: bool,
+    /// Whether its only version is the empty one that reserves its name.
+    is_placeholder: bool,
 }
 
 impl Session {
@@ -129,6 +131,7 @@ impl Draft {
             is_random: false,
             next_offset: 0,
             is_unlinked: false,
+            is_placeholder: false,
         }
     }
 
@@ -175,7 +178,6 @@ impl Draft {
             mtime_ns: self.mtime_ns,
             length: self.length,
             version_tag: self.version_tag,
-            has_access_list: self.file.vault.inode() == self.file.inode,
             ..InodeInfo::of(self.file.inode, self.file.kind, &self.attrs)
         }
     }
@@ -198,6 +200,19 @@ impl Draft {
     /// Whether the file has never been committed.
     pub fn is_new(&self) -> bool {
         self.file.is_new()
+    }
+
+    /// Whether nothing has been committed since [`Self::reserve`].
+    pub fn is_placeholder(&self) -> bool {
+        self.is_placeholder
+    }
+
+    /// Whether a commit is certain to add more than `bytes` to the home's usage.
+    pub fn exceeds(&self, bytes: u64) -> bool {
+        let lengths = self.slots.with_data().map(|slot| self.slot_length(slot) as u64);
+        self.is_dirty()
+            && self.slots.len() as u64 * self.class.bytes() > bytes
+            && lengths.sum::<u64>() > bytes
     }
 
     /// Whether a commit of this new file was sent, and so may have been applied even though it failed.

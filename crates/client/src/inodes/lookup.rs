@@ -45,9 +45,11 @@ impl Lookup {
     }
 
     /// The free name, if nothing was found.
-    pub fn vacancy(self) -> Option<Vacancy> {
-        let Located { parent, found, .. } = self.located.filter(|_| self.info.is_none())?;
-        Some(Vacancy { path: self.path, parent, tombstone: found, verified: self.verified })
+    pub fn vacancy(&self) -> Option<Vacancy> {
+        let Located { parent, found, .. } =
+            self.located.as_ref().filter(|_| self.info.is_none())?;
+        let (path, parent, tombstone) = (self.path.clone(), Arc::clone(parent), found.clone());
+        Some(Vacancy { path, parent, tombstone, verified: self.verified })
     }
 }
 
@@ -126,7 +128,6 @@ impl Session {
             let attrs = open_attributes(cluster, id, found.secret.keys()?, attrs)?;
             (info, opened) = (InodeInfo::of(id, kind, &attrs), Some(attrs));
         }
-        info.has_access_list = found.entry.is_vault_root();
         let mut target = None;
         if let (Some(keys), Some(head)) = (found.file_keys(), &found.head) {
             let version = open_version_info(cluster, id, keys, head)?;
@@ -139,23 +140,38 @@ impl Session {
         Ok((info, opened, target))
     }
 
-    /// Creates a directory. Returns its attributes, and a vacancy inside it.
+    /// Creates a directory in the vacancy's own directory, never in another at its path. Returns its attributes, and a vacancy
+    /// inside it.
     pub async fn create_directory(
         &self,
         vacancy: Vacancy,
         mode: u32,
         mtime_ns: i64,
     ) -> Result<(InodeInfo, Option<Vacancy>), ClientError> {
-        let Vacancy { path, parent, tombstone, verified } = vacancy;
+        let Vacancy { path, mut parent, mut tombstone, verified } = vacancy;
         let name = last_name(&path)?.clone();
-        let located = if self.must_resolve(&parent, None) || !self.are_keys_fresh(verified) {
-            self.locate_to_link(&path, attrs_and_head()).await?
-        } else {
-            Located { parent, name: name.clone(), found: tombstone }
+        let mut is_current = self.are_keys_fresh(verified) && !self.must_resolve(&parent, None);
+        let mut attempts = self.attempts(path.to_string());
+        let (parent, verified) = loop {
+            if !std::mem::take(&mut is_current) {
+                let located = self.locate_to_link(&path, attrs_and_head()).await?;
+                if located.parent.inode != parent.inode {
+                    return Err(ClientError::not_found(format!("the directory of {path}")));
+                }
+                if located.current().is_some() {
+                    return Err(ClientError::Exists { what: path.to_string() });
+                }
+                (parent, tombstone) = (located.parent, located.found);
+            }
+            let previous = tombstone.as_ref().map(|found| found.hash);
+            let (directory, op) = self.new_directory(&parent, &name, previous, mode, mtime_ns);
+            // The cluster accepts the directory only if its keys are current.
+            let verified = Instant::now();
+            match self.metadata.changes()?.apply(op).await? {
+                Ok(_) => break (directory, verified),
+                Err(rejection) => self.retry(&mut attempts, rejection, &path).await?,
+            }
         };
-        // The cluster accepts the directory only if its keys are current.
-        let verified = Instant::now();
-        let parent = self.make_directory(located, &path, false, (mode, mtime_ns)).await?;
         let info =
             InodeInfo { mtime_ns, ..InodeInfo::bare(Some(parent.inode), Kind::Directory, mode) };
         let inside = join(&path, &name).ok();

@@ -11,6 +11,7 @@ use coffer_mount::{FreeSpace, Mount, MountError, MountOptions};
 use coffer_service::process::shutdown::Shutdown;
 use jiff::Zoned;
 use serde_json::json;
+use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{interval, timeout};
 
 use crate::context::Console;
@@ -55,6 +56,7 @@ impl MountArgs {
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
+        stop_on_hangup(&shutdown).context("cannot listen for signals")?;
         // Each thread would otherwise pin several huge pages that it barely uses. A failure costs only memory.
         rustix::thread::disable_transparent_huge_pages(true).ok();
         let root = self.remote.as_deref().map(path).transpose()?;
@@ -85,6 +87,22 @@ impl MountArgs {
         };
         console.in_long_session(&self.login, serve).await
     }
+}
+
+/// Stops when the terminal closes, unless `nohup` has told the process to ignore that.
+fn stop_on_hangup(shutdown: &Shutdown) -> std::io::Result<()> {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+    let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+    // The lowest bit is SIGHUP.
+    if ignored.is_none_or(|mask| mask & 1 == 0) {
+        let (mut hangup, shutdown) = (signal(SignalKind::hangup())?, shutdown.clone());
+        tokio::spawn(async move {
+            hangup.recv().await;
+            shutdown.request("received SIGHUP");
+        });
+    }
+    Ok(())
 }
 
 /// Gives the error the type that decides the exit code.

@@ -67,6 +67,15 @@ impl ChangedSlots {
         self.plaintext.get(&slot).map(Vec::as_slice)
     }
 
+    /// The slots that are not holes.
+    pub(super) fn with_data(&self) -> impl Iterator<Item = u64> {
+        let held = self.plaintext.iter().filter(|(slot, bytes)| {
+            !self.stored.contains_key(slot) && bytes.iter().any(|byte| *byte != 0)
+        });
+        let stored = self.stored.iter().filter(|(_, content)| matches!(content, Slot::Chunk(_)));
+        held.map(|(slot, _)| *slot).chain(stored.map(|(slot, _)| *slot))
+    }
+
     pub(super) fn is_evicted(&self, slot: u64) -> bool {
         self.stored.contains_key(&slot) && !self.plaintext.contains_key(&slot)
     }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use coffer_crypto::content::{INLINE_BYTES_MAX, VersionInfo};
 use coffer_crypto::keys::ChildSecret;
@@ -20,6 +21,7 @@ use super::{Base, Draft, no_attributes};
 use crate::chunk::manifest::Manifest;
 use crate::file::lease::Promise;
 use crate::file::upload::Seal;
+use crate::history::versions::placeholder_write;
 use crate::inodes::attributes::{AttrChange, version_tag};
 use crate::inodes::lookup::last_name;
 use crate::metadata::commit::PlannedOp;
@@ -36,6 +38,13 @@ struct NewVersion {
 }
 
 impl Draft {
+    /// Stores a new file while it is empty, so that no other machine can take its name. That version is not listed once the file
+    /// has another.
+    pub async fn reserve(&mut self) -> Result<(), ClientError> {
+        self.is_placeholder = self.is_new() && self.length == 0;
+        self.commit().await
+    }
+
     /// Stores all changes as one version. After an error the changes are still there, and may or may not have been stored.
     pub async fn commit(&mut self) -> Result<(), ClientError> {
         if !self.is_dirty() {
@@ -44,7 +53,7 @@ impl Draft {
         let session = self.session.clone();
         let revision = session.begin_change();
         let mut attempts = session.attempts(self.file.path.to_string());
-        let (head, is_overwrite) = loop {
+        let (head, attrs, sent) = loop {
             self.prepare().await?;
             // A change of attributes alone must not bring back the content that it was made on.
             if let Some(found) =
@@ -55,10 +64,11 @@ impl Draft {
             let version = if self.is_modified { Some(self.new_version().await?) } else { None };
             let head = version.as_ref().map(|version| version.head.change.clone());
             let op = self.op(version)?;
+            let (attrs, sent) = (self.placeholder_attrs(&op.op), Instant::now());
             // Whatever the outcome, the file has to be looked up before it is changed again.
             self.file.verified = None;
             match session.metadata.changes()?.apply(op).await? {
-                Ok(_) => break (head, !self.is_new()),
+                Ok(_) => break (head, attrs, sent),
                 Err(rejection) => {
                     if rejection == Rejection::ReceiptsExpired {
                         self.renew_receipts().await?;
@@ -68,6 +78,8 @@ impl Draft {
             }
         };
         drop(attempts);
+        let is_overwrite = !self.is_new() && !self.is_placeholder;
+        self.is_placeholder = attrs.is_some();
         (self.file.state, self.attr_change) = (State::Outdated, AttrChange::default());
         let Some(Change { key, expected, leaf }) = head else { return Ok(()) };
         let replaced = expected.as_ref().map_or(0, version_tag);
@@ -83,6 +95,12 @@ impl Draft {
             (version_tag(&hash), self.length, self.length);
         self.slots = ChangedSlots::new(&self.budget, self.file.vault.inode());
         (self.is_modified, self.is_written) = (false, false);
+        if let Some(attrs) = attrs {
+            // The cluster accepts a file only if its keys are current, so the content can follow without a lookup.
+            (self.file.state, self.file.verified) =
+                (State::Reserved { head: hash, attrs }, Some(sent));
+            self.base = Base::Empty;
+        }
         self.file.rotate_if_exposed(&session).await?;
         // If this fails, the content stays in the conflict copy.
         Box::pin(self.file.displace(&session)).await?;
@@ -95,6 +113,14 @@ impl Draft {
         );
         session.check_for_ransomware(false).await;
         Ok(())
+    }
+
+    /// The hash of the attributes that an op creates a placeholder with.
+    fn placeholder_attrs(&self, op: &Op) -> Option<LeafHash> {
+        let Op::Create { attrs, .. } = op else { return None };
+        let (object, leaf) = (Object::Attrs(attrs.key), Leaf::Attrs(attrs.leaf.clone()));
+        let cluster = &self.session.connection().cluster;
+        self.is_placeholder.then(|| LeafHash::of(cluster, &object, None, &leaf))
     }
 
     /// Starts uploading the pending slots under the current key.
@@ -175,14 +201,16 @@ impl Draft {
             (class, receipts_until) = (self.class, self.slots.promise.until());
             manifest.change(length.div_ceil(class.bytes()), &changes)?;
         }
-        let (file, write) = (&self.file, write_id());
+        let file = &self.file;
+        let reserves = self.is_placeholder && file.is_new();
+        let write = if reserves { placeholder_write(file.inode) } else { write_id() };
         let info = VersionInfo { length: self.length, mtime_ns: self.mtime_ns, inline };
         let (cluster, padding) = (&self.session.connection().cluster, file.vault.padding());
         let payload =
             seal_version_info(cluster, file.inode, write, file.keys.latest(), &info, padding)?;
-        let current = file.found().and_then(|found| found.head.as_ref());
+        let (current, expected) = file.head().unzip();
         let leaf = HeadLeaf {
-            version: current.map_or(0, |head| head.leaf.version) + 1,
+            version: current.unwrap_or(0) + 1,
             write,
             generation: file.keys.generation(),
             class,
@@ -191,7 +219,7 @@ impl Draft {
             payload: payload_hash(&payload),
             restored: 0,
         };
-        let change = Change { key: file.inode, expected: current.map(|head| head.hash), leaf };
+        let change = Change { key: file.inode, expected, leaf };
         Ok(NewVersion { head: HeadChange { change, base, receipts_until }, payload, changes })
     }
 
@@ -204,6 +232,8 @@ impl Draft {
             self.attrs =
                 self.attr_change.applied_to(&open_attributes(cluster, inode, keys, current)?)?;
             expected = Some(current.hash);
+        } else if let State::Reserved { attrs, .. } = file.state {
+            expected = Some(attrs);
         }
         let (leaf, sealed_attrs) =
             seal_attributes(cluster, inode, keys, &self.attrs, file.vault.padding());

@@ -9,7 +9,9 @@ use coffer_crypto::random::write_id;
 use coffer_model::id::{InodeId, WriteId};
 use coffer_model::name::{FileName, NAME_BYTES_MAX, RemotePath};
 use coffer_model::object::{Kind, LeafHash};
+use coffer_model::time::utc_text;
 
+use crate::inodes::guard::is_restricted_itself;
 use crate::inodes::lookup::{Vacancy, last_name};
 use crate::metadata::inode::{
     Directory, FileKeys, Found, Keys, Located, Secret, attrs_and_head, join,
@@ -17,12 +19,16 @@ use crate::metadata::inode::{
 use crate::metadata::verify::Vault;
 use crate::namespace::relink::Target;
 use crate::session::Session;
-use crate::types::clock::own_ms;
+use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 
 /// How often a file is traced while it keeps moving.
 const TRACE_ATTEMPTS: u32 = 8;
+/// The conflict copies that one file can get within a second.
+const COPIES_MAX: u32 = 8;
+/// A longer ending is part of the name, and says nothing about the type.
+const EXTENSION_BYTES_MAX: usize = 16;
 
 pub(super) struct Identity {
     pub(super) path: RemotePath,
@@ -43,6 +49,11 @@ pub(super) struct Identity {
 
 pub(super) enum State {
     New(Box<NewFile>),
+    /// This draft has created it as a placeholder, with these leaves.
+    Reserved {
+        head: LeafHash,
+        attrs: LeafHash,
+    },
     Stored(Box<Found>),
     /// It has been committed since it was last looked up.
     Outdated,
@@ -126,7 +137,15 @@ impl Identity {
     pub(super) fn found(&self) -> Option<&Found> {
         match &self.state {
             State::Stored(found) => Some(found),
-            State::New(_) | State::Outdated => None,
+            State::New(_) | State::Reserved { .. } | State::Outdated => None,
+        }
+    }
+
+    /// The number and hash of the current version, if it is known.
+    pub(super) fn head(&self) -> Option<(u64, LeafHash)> {
+        match self.state {
+            State::Reserved { head, .. } => Some((1, head)),
+            _ => self.found()?.head.as_ref().map(|head| (head.leaf.version, head.hash)),
         }
     }
 
@@ -162,7 +181,7 @@ impl Identity {
             match located {
                 Ok(located) if self.adopt(session, &located, verified) => return Ok(true),
                 Ok(located) if self.is_new() && self.is_parent(session, &located.parent) => {
-                    if self.claim(located, verified)? {
+                    if self.claim(located, verified, attempt)? {
                         return Ok(true);
                     }
                     continue;
@@ -216,16 +235,23 @@ impl Identity {
             && Secret::Directory(Arc::clone(directory)).continues(known, cluster, directory.inode)
     }
 
-    /// Takes a name for a new file, and returns whether it is free. If not, the file is stored under another name first.
-    fn claim(&mut self, located: Located, verified: Instant) -> Result<bool, ClientError> {
+    /// Takes a name for a new file, and returns whether it is free. If not, the file is stored under another name first,
+    /// unless users who cannot read the other file could read it there.
+    fn claim(
+        &mut self,
+        located: Located,
+        verified: Instant,
+        attempt: u32,
+    ) -> Result<bool, ClientError> {
         let State::New(new) = &mut self.state else { return Ok(false) };
         if let Some(other) = located.current() {
-            if new.is_exclusive || other.kind() != self.kind {
+            if new.is_exclusive || other.kind() != self.kind || is_restricted_itself(other) {
                 return Err(ClientError::Exists { what: self.path.to_string() });
             }
             self.had_conflict = true;
-            let beside = conflict_path(&self.path)?;
-            self.displaces.get_or_insert(std::mem::replace(&mut self.path, beside));
+            let wanted = self.displaces.get_or_insert_with(|| self.path.clone());
+            let beside = conflict_name(last_name(wanted)?, now_ns(), attempt)?;
+            self.path = sibling(&self.path, &beside)?;
             return Ok(false);
         }
         new.tombstone = located.found.map(|found| found.hash);
@@ -238,7 +264,9 @@ impl Identity {
     async fn trace(&mut self, session: &Session) -> Result<bool, ClientError> {
         let (inode, keys) = match self.state {
             State::New(_) => (self.parent.inode, Keys::Directory(&self.parent)),
-            State::Stored(_) | State::Outdated => (self.inode, Keys::File(&self.keys)),
+            State::Reserved { .. } | State::Stored(_) | State::Outdated => {
+                (self.inode, Keys::File(&self.keys))
+            }
         };
         let traced = session.metadata.retrace(inode, &self.vault, Some(keys)).await?;
         traced.secret.keys()?;
@@ -259,15 +287,24 @@ impl Identity {
     /// access list of its own, so such a file stays removed.
     async fn restore(&mut self, session: &Session) -> Result<(), ClientError> {
         let gone = ClientError::not_found(&self.path);
-        let Some(found) = self.found().filter(|found| !found.entry.is_vault_root()) else {
+        let Some(found) = self.found().filter(|found| !session.has_list(found)) else {
             return Err(gone);
         };
         let source = session.metadata.current(&self.parent, found).await?;
-        let path = conflict_path(&self.path)?;
-        let located = session.locate_to_link(&path, attrs_and_head()).await?;
-        if located.current().is_some() || !self.is_parent(session, &located.parent) {
-            return Err(gone);
-        }
+        let mut copies = 0..COPIES_MAX;
+        let (path, located) = loop {
+            let Some(copy) = copies.next() else { return Err(gone) };
+            let name = conflict_name(last_name(&self.path)?, now_ns(), copy)?;
+            let path = sibling(&self.path, &name)?;
+            let located = session.locate_to_link(&path, attrs_and_head()).await?;
+            // Another directory at that path may have more readers.
+            if !self.is_parent(session, &located.parent) {
+                return Err(gone);
+            }
+            if located.current().is_none() {
+                break (path, located);
+            }
+        };
         let linked =
             session.link(&source, Target { path: &path, located: &located }, Vec::new()).await?;
         linked.map_err(|rejection| ClientError::rejected(rejection, &path.to_string()))?;
@@ -309,8 +346,7 @@ impl Identity {
         let Some(path) = self.displaces.take() else { return Ok(()) };
         let located = session.locate(&path, attrs_and_head()).await?;
         let winner = located.current();
-        if self.is_parent(session, &located.parent)
-            && winner.is_none_or(|it| !it.entry.is_vault_root())
+        if self.is_parent(session, &located.parent) && winner.is_none_or(|it| !session.has_list(it))
         {
             let guards =
                 Guards { source: None, target: Some(winner.map(Found::etag).unwrap_or_default()) };
@@ -321,13 +357,48 @@ impl Identity {
     }
 }
 
-/// `NAME.conflict-TIME`, with the time in milliseconds since the Unix epoch.
-fn conflict_path(path: &RemotePath) -> Result<RemotePath, ClientError> {
-    let (directory, name) =
+fn sibling(path: &RemotePath, name: &FileName) -> Result<RemotePath, ClientError> {
+    let (directory, _) =
         path.split().ok_or_else(|| ClientError::IsAHome { what: path.to_string() })?;
-    let (name, suffix) = (name.as_str(), format!(".conflict-{}", own_ms()));
+    join(&directory, name)
+}
+
+/// `STEM.conflict-TIME.EXTENSION`, with the time in UTC. Copies after the first also get a number.
+fn conflict_name(name: &FileName, time_ns: i64, copy: u32) -> Result<FileName, ClientError> {
+    let name = name.as_str();
+    let dot = name.rfind('.').filter(|at| *at > 0 && name.len() - at <= EXTENSION_BYTES_MAX);
+    let stem = &name[..dot.unwrap_or(name.len())];
+    let (stem, extension) = name.split_at(stem.strip_suffix(".tar").unwrap_or(stem).len());
+    let time = utc_text(time_ns).replace(' ', "-").replace(':', "");
+    let number = if copy == 0 { String::new() } else { format!("-{}", copy + 1) };
+    let ending = format!(".conflict-{time}{number}{extension}");
     let name =
-        format!("{}{suffix}", &name[..name.floor_char_boundary(NAME_BYTES_MAX - suffix.len())]);
-    let parsed: FileName = name.parse().map_err(|why| ClientError::invalid_name(name, why))?;
-    join(&directory, &parsed)
+        format!("{}{ending}", &stem[..stem.floor_char_boundary(NAME_BYTES_MAX - ending.len())]);
+    name.parse().map_err(|why| ClientError::invalid_name(name, why))
+}
+
+#[cfg(test)]
+#[expect(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_conflict_name_keeps_the_type_and_shows_the_time() {
+        let (long, cut) = (format!("{}.odt", "é".repeat(125)), "é".repeat(111));
+        for (name, copy, expected) in [
+            ("r.odt", 0, "r.conflict-2023-11-14-221320Z.odt"),
+            ("r.odt", 1, "r.conflict-2023-11-14-221320Z-2.odt"),
+            ("v1.2.tar.gz", 0, "v1.2.conflict-2023-11-14-221320Z.tar.gz"),
+            (".profile", 0, ".profile.conflict-2023-11-14-221320Z"),
+            (
+                "1. Minutes of the meeting",
+                0,
+                "1. Minutes of the meeting.conflict-2023-11-14-221320Z",
+            ),
+            (&long, 0, &format!("{cut}.conflict-2023-11-14-221320Z.odt")),
+        ] {
+            let made = conflict_name(&name.parse().unwrap(), 1_700_000_000_000_000_000, copy);
+            assert_eq!(made.unwrap().as_str(), expected);
+        }
+    }
 }

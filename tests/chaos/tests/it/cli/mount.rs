@@ -60,6 +60,9 @@ fn two_machines_work_on_one_home() {
     run("echo one >a/once; echo two >a/twice; echo two >a/twice");
     assert_eq!(versions("/alice/twice"), versions("/alice/once") + 1, "no empty version is stored");
 
+    fails(&work, "set -C; exec 3>a/lock; echo >b/lock", "cannot overwrite existing file");
+    run("rm a/lock");
+
     fs::create_dir_all(work.join("tree/sub")).unwrap();
     fs::write(work.join("tree/sub/large"), noise(1, 2_500_000)).unwrap();
     run(
@@ -133,6 +136,9 @@ fn shares_and_groups_follow_access_and_logins() {
     fails(&work, "echo >b/alice/docs/new", "Permission denied");
     assert_eq!(run("echo more >>b/alice/note; cat a/alice/note"), "note more");
     fails(&work, "sed -i s/note/saved/ a/alice/note", "Device or resource busy");
+    let restricted = cluster.run("alice", &["share", "/alice/docs/f", "--restricted", "yes"]);
+    assert!(String::from_utf8_lossy(&restricted.unwrap().stderr).contains("restricted directory"));
+    fails(&work, "mv a/alice/docs a/team", "Device or resource busy");
     assert_eq!(
         run("echo moved >b/bob/f; mv b/bob/f b/team; mv a/team/f a/team/g; cat b/team/g"),
         "moved"
@@ -217,6 +223,30 @@ fn acknowledged_writes_survive_killed_processes() {
     assert_eq!(stored("open"), b"written");
     assert_eq!(stored("queued"), b"closed");
     assert!(stored("0") == noise(0, 2_200_000), "a truncation without a write is not stored");
+}
+
+#[test]
+fn a_hangup_stores_open_files_unless_it_is_ignored() {
+    let Some(cluster) = cluster_with(&["alice"]) else { return };
+    let work = cluster.work_dir().unwrap();
+    let [mut default, mut ignoring] = ["default", "ignore"].map(|action| {
+        let (coffer, mut env) =
+            (cluster.command("alice", &["mount"]).unwrap(), Command::new("env"));
+        env.arg(format!("--{action}-signal=HUP")).arg(coffer.get_program()).args(coffer.get_args());
+        for (name, value) in coffer.get_envs() {
+            match value {
+                Some(value) => env.env(name, value),
+                None => env.env_remove(name),
+            };
+        }
+        Mount::start_with(env, work.join(action), &[]).unwrap()
+    });
+    ignoring.signal(Signal::HUP).unwrap();
+    let mut open = File::create(default.dir.join("log")).unwrap();
+    open.write_all(b"written").unwrap();
+    assert!(default.end(Signal::HUP).unwrap().success() && !default.is_mounted());
+    assert_eq!(fs::read(ignoring.dir.join("log")).unwrap(), b"written");
+    assert!(ignoring.end(Signal::TERM).unwrap().success());
 }
 
 #[test]

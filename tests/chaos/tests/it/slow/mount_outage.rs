@@ -2,7 +2,9 @@
 
 use std::fs::{self, File};
 use std::io::Write;
+use std::process::{Command, Stdio};
 use std::thread;
+use std::time::{Duration, Instant};
 
 use coffer_chaos::mount::Mount;
 use coffer_chaos::{Cluster, wait_for};
@@ -17,6 +19,16 @@ fn an_outage_is_an_error_and_never_an_empty_folder() {
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let (mount, mut stopped) =
         ["m", "stopped"].map(|name| Mount::start(&cluster, "alice", name, &[]).unwrap()).into();
+    // A later child would inherit the open files, and wait for their commits when it closes them.
+    let [mut interrupted, mut survivor] = [
+        "read; timeout 1 cat $1/interrupted",
+        "read; trap : USR1; (sleep 2; kill -USR1 $$) & cd $1/signalled",
+    ]
+    .map(|script| {
+        let mut command = Command::new("bash");
+        command.args(["-c", script, "bash"]).arg(&mount.dir).env("LC_ALL", "C");
+        command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    });
     let written = |mount: &Mount, name: &str| {
         let mut file = File::create(mount.dir.join(name)).unwrap();
         file.write_all(name.as_bytes()).unwrap();
@@ -31,8 +43,14 @@ fn an_outage_is_an_error_and_never_an_empty_folder() {
             scope.spawn(|| fs::metadata(mount.dir.join("missing")).unwrap_err()),
             scope.spawn(|| kept.sync_all().unwrap_err()),
         ];
+        let began = Instant::now();
+        drop((survivor.stdin.take(), interrupted.stdin.take()));
+        assert_eq!(interrupted.wait().unwrap().code(), Some(124));
+        assert!(began.elapsed() < Duration::from_secs(15), "SIGTERM ends a waiting program");
         assert_eq!(stopped.end(Signal::TERM).unwrap().code(), Some(14));
         assert_eq!(errors.map(|error| error.join().unwrap().raw_os_error()), [Some(5); 3]);
+        let message = String::from_utf8(survivor.wait_with_output().unwrap().stderr).unwrap();
+        assert!(message.contains("Input/output error"), "other signals do not: {message}");
     });
     assert!(stopped.log().contains("were not stored: /alice/lost"), "{}", stopped.log());
 

@@ -1,0 +1,139 @@
+//! Decides whether a program may remove or move a name. Programs know nothing of access lists: they remove and re-create items to
+//! update them, move them into a trash folder, and copy what they cannot rename. Nobody can be asked to confirm, so a change that
+//! would end a list or open restricted content is left to the commands that report its effect.
+
+use std::collections::BTreeSet;
+
+use coffer_model::id::PrincipalId;
+use coffer_model::name::RemotePath;
+use coffer_model::object::Kind;
+
+use crate::inodes::lookup::Lookup;
+use crate::metadata::inode::Found;
+use crate::metadata::verify::Vault;
+use crate::session::Session;
+use crate::types::error::ClientError;
+
+/// Why a program must not remove or move a name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AccessRisk {
+    /// Whatever takes the item's place would not have its access list.
+    #[error("{0} has its own access list; write to it in place, or use `coffer mv` or `coffer rm`")]
+    EndsList(RemotePath),
+    /// More users could read the item at its destination.
+    #[error("{0} is restricted, and more users could read it at its destination; use `coffer mv`")]
+    EndsRestriction(RemotePath),
+    /// A copy in another home would have none of the item's access lists.
+    #[error(
+        "{0} is shared or restricted, and its access list cannot move to another home; use `coffer cp` and `coffer rm`"
+    )]
+    LeavesHome(RemotePath),
+}
+
+impl Session {
+    /// The risk of removing or replacing what a lookup found.
+    pub fn removal_risk(&self, item: &Lookup) -> Option<AccessRisk> {
+        let has_list = match &item.located {
+            Some(located) => located.current().is_some_and(|found| self.has_list(found)),
+            // A home, a share, or a directory that leads to shares.
+            None => !item.path.names().is_empty(),
+        };
+        has_list.then(|| AccessRisk::EndsList(item.path.clone()))
+    }
+
+    /// The risk of moving an item, which may be a new file that is not committed yet. For two homes, it is the risk of copying
+    /// the item and removing the original.
+    pub async fn move_risk(
+        &self,
+        from: &Lookup,
+        to: &Lookup,
+    ) -> Result<Option<AccessRisk>, ClientError> {
+        let (Some(source), Some(target)) = (&from.located, &to.located) else {
+            if from.path.names().is_empty() {
+                return Err(ClientError::IsAHome { what: from.path.to_string() });
+            }
+            return Ok(self.removal_risk(from).or_else(|| self.removal_risk(to)));
+        };
+        if let Some(risk) = self.removal_risk(to) {
+            return Ok(Some(risk));
+        }
+        let (moved, path) = (source.current(), from.path.clone());
+        let leaves_home = from.path.home() != to.path.home();
+        match moved {
+            Some(moved) if leaves_home => {
+                if let Some(path) = self.list_within(moved, &path).await? {
+                    return Ok(Some(AccessRisk::LeavesHome(path)));
+                }
+            }
+            // An editor renames a file to its backup, and creates another in its place.
+            Some(moved) if moved.kind() != Kind::Directory && self.has_list(moved) => {
+                return Ok(Some(AccessRisk::EndsList(path)));
+            }
+            Some(moved) if is_restricted_itself(moved) => return Ok(None),
+            _ => {}
+        }
+        let vault = moved.map_or(&source.parent.vault, |moved| &moved.vault);
+        let opens = vault.is_restricted()
+            && !self.other_readers(&target.parent.vault).is_subset(&self.other_readers(vault));
+        let risk = if leaves_home { AccessRisk::LeavesHome } else { AccessRisk::EndsRestriction };
+        Ok(opens.then(|| risk(path)))
+    }
+
+    /// Whether an item has an access list that makes a difference. A list stays after its last guest has left.
+    pub(super) fn has_list(&self, found: &Found) -> bool {
+        let Some(list) = found.vault.shared().filter(|_| found.entry.is_vault_root()) else {
+            return found.is_closed();
+        };
+        let now = self.connection().clock.now();
+        let active = list.members.iter().filter(|member| member.is_active(now));
+        let is_ordinary = match Vec::from_iter(active.map(|member| member.principal))[..] {
+            [] => true,
+            // Inside a restricted part of a group's home, a list starts with the user who created it.
+            [only] => {
+                [list.leaf.owner, self.principal()].contains(&only)
+                    || found.vault.above().is_some_and(|it| self.other_readers(it).contains(&only))
+            }
+            _ => false,
+        };
+        is_restricted_itself(found) || !is_ordinary
+    }
+
+    /// The path of an item at or below `found` that has an access list.
+    async fn list_within(
+        &self,
+        found: &Found,
+        path: &RemotePath,
+    ) -> Result<Option<RemotePath>, ClientError> {
+        if self.has_list(found) {
+            return Ok(Some(path.clone()));
+        }
+        if found.kind() != Kind::Directory {
+            return Ok(None);
+        }
+        let mut shares = self.metadata.shares_below(found.inode()).await?.into_iter();
+        let share = shares.find(|it| it.entry.as_ref().is_some_and(|(_, it)| self.has_list(it)));
+        Ok(share.map(|share| share.path))
+    }
+
+    /// The other users and groups who can read in a vault. A group stands for its members.
+    fn other_readers(&self, vault: &Vault) -> BTreeSet<PrincipalId> {
+        let (mut readers, now) = (BTreeSet::new(), self.connection().clock.now());
+        for vault in vault.counting() {
+            match vault.shared().filter(|list| !list.is_group) {
+                Some(list) => readers.extend(
+                    list.members.iter().filter(|it| it.is_active(now)).map(|it| it.principal),
+                ),
+                None => readers.extend(vault.owner()),
+            }
+        }
+        readers.remove(&self.principal());
+        readers
+    }
+}
+
+/// Whether an item's own access list keeps out the users of its directory.
+pub(super) fn is_restricted_itself(found: &Found) -> bool {
+    found.is_closed()
+        || found.entry.is_vault_root()
+            && found.vault.shared().is_some_and(|list| list.leaf.restricted)
+}

@@ -1,0 +1,205 @@
+//! What stands between a write and the cluster, for each home: its quota, closed files that are being retried, and discarded
+//! changes. Many programs ignore the result of `close`, so a write that is known to be futile fails at once, and every discard is
+//! kept for `sync DIR` and the exit status. Nothing here affects writes in another home.
+
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use coffer_client::{ClientError, Draft, HomeUsage};
+use coffer_model::name::{RemotePath, UserName};
+use fuser::Errno;
+use tokio::time::{Instant, timeout};
+
+use crate::attributes::BLOCK_BYTES;
+use crate::error::Result;
+use crate::inode::{CACHE_TIME, Inode, lock};
+use crate::vfs::Vfs;
+
+/// How long a home counts as full after a rejection, if the user may not see its usage.
+const FULL_TIME: Duration = Duration::from_secs(5);
+/// How long opening a file relies on the known usage.
+const USAGE_TIME: Duration = Duration::from_secs(5);
+/// `df` lists every mount, and must not hang on this one.
+const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Further losses are recorded under the path of their home.
+const LOST_MAX: usize = 1024;
+
+#[derive(Default)]
+pub(crate) struct Homes(Mutex<BTreeMap<UserName, Home>>);
+
+#[derive(Default)]
+struct Home {
+    usage: Option<HomeUsage>,
+    /// When the cluster was last asked for the usage, or rejected a change for the quota.
+    checked: Option<Instant>,
+    /// When it rejected one, unless the usage has been read since.
+    full: Option<Instant>,
+    /// The closed files that are being retried, by inode number.
+    stuck: BTreeMap<u64, Stuck>,
+    lost: BTreeMap<RemotePath, Loss>,
+}
+
+struct Stuck {
+    path: RemotePath,
+    errno: Errno,
+    since: Instant,
+}
+
+struct Loss {
+    /// When it was discarded, if its `close` had succeeded.
+    queued: Option<Instant>,
+    is_reported: bool,
+}
+
+impl Home {
+    fn free_bytes(&self) -> u64 {
+        if self.full.is_some_and(|at| at.elapsed() < FULL_TIME) {
+            return 0;
+        }
+        let free = self.usage.and_then(|it| Some(it.quota_bytes?.saturating_sub(it.used_bytes)));
+        free.unwrap_or(u64::MAX)
+    }
+}
+
+impl Homes {
+    fn with<T>(&self, name: &UserName, act: impl FnOnce(&mut Home) -> T) -> T {
+        let mut homes = lock(&self.0);
+        match homes.get_mut(name) {
+            Some(home) => act(home),
+            None => act(homes.entry(name.clone()).or_default()),
+        }
+    }
+
+    fn at<T>(&self, path: &RemotePath, act: impl FnOnce(&mut Home) -> T) -> Option<T> {
+        path.home().map(|name| self.with(name, act))
+    }
+
+    /// Notes that a home is full, if that is what an error says.
+    pub(crate) fn note_error(&self, error: &ClientError) {
+        if let ClientError::QuotaExceeded { owner: Some(name) } = error {
+            let now = Some(Instant::now());
+            self.with(name, |home| (home.full, home.checked) = (now, now));
+        }
+    }
+
+    pub(crate) fn note_stuck(&self, number: u64, path: &RemotePath, errno: Errno) {
+        self.at(path, |home| {
+            let since = home.stuck.get(&number).map_or_else(Instant::now, |it| it.since);
+            home.stuck.insert(number, Stuck { path: path.clone(), errno, since });
+        });
+    }
+
+    pub(crate) fn forget_stuck(&self, number: u64) {
+        for home in lock(&self.0).values_mut() {
+            home.stuck.remove(&number);
+        }
+    }
+
+    /// Notes discarded changes. They were queued if their writer was told that `close` succeeded.
+    pub(crate) fn note_lost(&self, path: &RemotePath, was_queued: bool) {
+        let Some(name) = path.home() else { return };
+        self.with(name, |home| {
+            let has_room = home.lost.len() < LOST_MAX;
+            let path = if has_room { path.clone() } else { RemotePath::of_home(name.clone()) };
+            let loss = home.lost.entry(path).or_insert(Loss { queued: None, is_reported: true });
+            let earlier = loss.queued.filter(|_| !loss.is_reported);
+            *loss = Loss { queued: was_queued.then(Instant::now).or(earlier), is_reported: false };
+        });
+    }
+
+    /// Whether anything was lost in a directory, or with `None` anywhere, since that was last asked.
+    pub(crate) fn report_losses(&self, directory: Option<&RemotePath>) -> bool {
+        let mut has_loss = false;
+        for (path, loss) in lock(&self.0).values_mut().flat_map(|home| &mut home.lost) {
+            if directory.is_none_or(|it| it.contains(path) || path.names().is_empty()) {
+                has_loss |= !std::mem::replace(&mut loss.is_reported, true);
+            }
+        }
+        has_loss
+    }
+
+    /// Everything that was lost, reported or not.
+    pub(crate) fn lost(&self) -> Vec<RemotePath> {
+        lock(&self.0).values().flat_map(|home| home.lost.keys().cloned()).collect()
+    }
+
+    /// Whether a draft may fit into its home, as far as that is known.
+    pub(crate) fn has_room(&self, draft: &Draft) -> bool {
+        let free = self.at(draft.path(), |home| home.free_bytes()).unwrap_or(u64::MAX);
+        free >= BLOCK_BYTES.into() && !draft.exceeds(free)
+    }
+
+    /// A closed file that is not stored, and that a change at `path` may rely on. In the same home, that is any file that is being
+    /// retried, unless the change removes such a file. Anywhere else, it must be able to be a copy of what is removed.
+    pub(crate) fn unstored_before(
+        &self,
+        path: &RemotePath,
+        removed: Option<&Inode>,
+    ) -> Option<(RemotePath, Errno)> {
+        let read = removed.and_then(|inode| inode.state().read);
+        let may_be_copy = |failed: Instant| read.is_some_and(|read| read <= failed);
+        lock(&self.0).iter().find_map(|(name, home)| {
+            let is_here = path.home() == Some(name);
+            if is_here && removed.is_some_and(|it| home.stuck.contains_key(&it.number)) {
+                return None;
+            }
+            let stuck = home.stuck.values().find(|it| is_here || may_be_copy(it.since));
+            let mut lost = home.lost.iter();
+            let lost = lost.find(|(_, it)| !it.is_reported && it.queued.is_some_and(may_be_copy));
+            let lost = lost.map(|(path, _)| (path.clone(), Errno::EIO));
+            stuck.map(|it| (it.path.clone(), it.errno)).or(lost)
+        })
+    }
+}
+
+impl Vfs {
+    /// The usage of a home, if the user may see it.
+    pub(crate) async fn usage(&self, name: &UserName, age_max: Duration) -> Option<HomeUsage> {
+        if self.homes.with(name, |home| home.checked.is_none_or(|at| at.elapsed() >= age_max)) {
+            let asked = Instant::now();
+            let usage = Box::pin(timeout(USAGE_TIMEOUT, self.session.usage_of(name))).await;
+            self.homes.with(name, |home| {
+                home.checked = Some(Instant::now());
+                match usage {
+                    Ok(Ok(usage)) => {
+                        (home.usage, home.full) = (Some(usage), home.full.filter(|at| *at > asked));
+                    }
+                    Ok(Err(ClientError::Denied { .. })) => home.usage = None,
+                    Ok(Err(_)) | Err(_) => {}
+                }
+            });
+        }
+        self.homes.with(name, |home| home.usage)
+    }
+
+    /// Fails during shutdown, and while a closed file in the same home cannot be stored.
+    pub(crate) fn check_accepting(&self, path: &RemotePath) -> Result<()> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err(Errno::EIO.into());
+        }
+        let stuck = self.homes.at(path, |home| home.stuck.values().next().map(|it| it.errno));
+        stuck.flatten().map_or(Ok(()), |errno| Err(errno.into()))
+    }
+
+    /// Fails if a file is not worth opening for writing.
+    pub(crate) async fn check_storable(&self, draft: &Draft) -> Result<()> {
+        self.check_accepting(draft.path())?;
+        if let Some(name) = draft.path().home() {
+            self.usage(name, USAGE_TIME).await;
+        }
+        self.check_room(draft).await
+    }
+
+    /// Fails if a draft does not fit into its home's quota. It asks the cluster only to confirm that.
+    pub(crate) async fn check_room(&self, draft: &Draft) -> Result<()> {
+        if self.homes.has_room(draft) {
+            return Ok(());
+        }
+        if let Some(name) = draft.path().home() {
+            self.usage(name, CACHE_TIME).await;
+        }
+        if self.homes.has_room(draft) { Ok(()) } else { Err(Errno::EDQUOT.into()) }
+    }
+}

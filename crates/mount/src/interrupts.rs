@@ -1,0 +1,83 @@
+//! Lets a signal end a program that is waiting for the cluster.
+//!
+//! The kernel reports every signal, including the timers and `SIGCHLD` of a program that does not expect `stat` to fail with
+//! `EINTR`. So a request is abandoned only after it has waited, and only for a signal that asks the program to stop.
+
+use std::collections::HashMap;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+use fuser::{Errno, RequestId};
+use nix::libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM};
+use tokio::sync::oneshot;
+
+use crate::error::Result;
+use crate::inode::lock;
+
+/// A reachable cluster answers sooner.
+const WAIT_MIN: Duration = Duration::from_secs(1);
+/// The kernel adds `SIGKILL` to any signal that ends the program.
+const STOP_SIGNALS: [i32; 5] = [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM];
+
+/// The requests that are waiting, and that change nothing.
+#[derive(Default)]
+pub(crate) struct Interrupts(Mutex<HashMap<RequestId, Waiting>>);
+
+struct Waiting {
+    thread: u32,
+    since: Instant,
+    /// Dropping it abandons the request.
+    _keep: oneshot::Sender<()>,
+}
+
+struct Registration<'a>(&'a Interrupts, RequestId);
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        lock(&self.0.0).remove(&self.1);
+    }
+}
+
+impl Interrupts {
+    /// Runs an operation that may be dropped at any point.
+    pub(crate) async fn allow<T>(
+        &self,
+        (request, thread): (RequestId, u32),
+        operation: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        // This starts only if the operation has to wait.
+        let abandoned = async {
+            let (_keep, dropped) = oneshot::channel();
+            lock(&self.0).insert(request, Waiting { thread, since: Instant::now(), _keep });
+            let _registration = Registration(self, request);
+            dropped.await.ok();
+        };
+        tokio::select! {
+            biased;
+            result = operation => result,
+            () = abandoned => Err(Errno::EINTR.into()),
+        }
+    }
+
+    /// Handles the kernel's only report of a signal. `EAGAIN` makes fuser repeat it, so that a later signal is noticed too.
+    pub(crate) fn interrupt(&self, request: RequestId) -> std::result::Result<(), Errno> {
+        let waiting = lock(&self.0).get(&request).map(|it| (it.thread, it.since));
+        let Some((thread, since)) = waiting else { return Ok(()) };
+        // The signals of a thread in another container are unknown.
+        if since.elapsed() < WAIT_MIN || has_stop_signal(thread) == Some(false) {
+            return Err(Errno::EAGAIN);
+        }
+        lock(&self.0).remove(&request);
+        Ok(())
+    }
+}
+
+fn has_stop_signal(thread: u32) -> Option<bool> {
+    let status = std::fs::read_to_string(format!("/proc/{thread}/status")).ok()?;
+    let mask = |field: &str| {
+        let digits = status.lines().find_map(|line| line.strip_prefix(field))?;
+        u64::from_str_radix(digits.trim(), 16).ok()
+    };
+    let pending = mask("SigPnd:")? | mask("ShdPnd:")?;
+    Some(STOP_SIGNALS.iter().any(|signal| pending & 1 << (signal - 1) != 0))
+}

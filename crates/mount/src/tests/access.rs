@@ -1,0 +1,139 @@
+//! No request ends an access list, or lets more users read restricted content.
+
+use super::*;
+
+#[tokio::test(start_paused = true)]
+async fn removals_and_renames_keep_access_lists() {
+    let world = World::new().await;
+    world.team().await;
+    let m = Machine::mount(&world.ada, "/", Mode::Default).await;
+    for directory in ["ada/p/hr", "ada/p/hr/sub", "ada/p/empty", "ada/site", "ada/q", "ada/q/hr"] {
+        m.mkdir(directory).await.unwrap();
+    }
+    for directory in ["ada/plain", "team/hr", "team/all"] {
+        m.mkdir(directory).await.unwrap();
+    }
+    for file in ["ada/p/hr/pay", "ada/p/secret", "ada/note", "ada/new", "team/hr/pay"] {
+        m.write(file, REPLACE, b"text").await.unwrap();
+    }
+    for item in ["/ada/p/hr", "/ada/p/empty", "/ada/p/secret", "/ada/q/hr", "/team/hr"] {
+        world.restrict(item).await;
+    }
+    for item in ["/ada/site", "/ada/note"] {
+        world.share(item).await;
+    }
+    let _uncommitted = m.open("ada/p/hr/draft", REPLACE).await.unwrap();
+
+    for directory in ["ada/p/empty", "ada/site"] {
+        assert_eq!(m.rmdir(directory).await, Err(Errno::EBUSY), "{directory}");
+    }
+    for file in ["ada/p/secret", "ada/note"] {
+        assert_eq!(m.unlink(file).await, Err(Errno::EBUSY), "{file}");
+    }
+    let (busy, copy) = (Err(Errno::EBUSY), Err(Errno::EXDEV));
+    for (from, to, expected) in [
+        ("ada/new", "ada/note", busy),
+        ("ada/note", "ada/note~", busy),
+        ("ada/plain", "ada/p/empty", busy),
+        ("ada/p/hr/pay", "ada/p/pay", busy),
+        ("ada/p/hr/draft", "ada/p/draft", busy),
+        ("ada/p/hr/sub", "ada/site/sub", busy),
+        ("team/hr/pay", "team/all/pay", busy),
+        ("ada/q", "team/q", busy),
+        ("ada/site", "team/site", busy),
+        ("ada/p/hr/pay", "team/pay", busy),
+        ("ada/p/hr/pay", "team/hr/more", copy),
+        ("team/hr/pay", "ada/pay", copy),
+        ("ada/plain", "team/plain", copy),
+        ("ada/p/hr/pay", "ada/p/hr/sub/pay", Ok(())),
+        ("ada/p/hr/sub/pay", "ada/pay", Ok(())),
+        ("ada/new", "ada/p/new", Ok(())),
+        ("ada/q/hr", "ada/p/moved", Ok(())),
+        ("ada/site", "ada/website", Ok(())),
+    ] {
+        assert_eq!(m.rename(from, to).await, expected, "{from} to {to}");
+    }
+    assert!(world.bob.list(&path("/ada/p/moved"), false).await.is_err());
+
+    let guest = Machine::mount(&world.bob, "/", Mode::Default).await;
+    assert_eq!(guest.rename("ada/p", "bob/p").await, busy);
+    assert_eq!(guest.rmdir("ada/p/empty").await, busy);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_item_whose_last_guest_was_removed_is_ordinary() {
+    let world = World::new().await;
+    world.team().await;
+    world.mkdir("/team/hr").await;
+    world.restrict("/team/hr").await;
+    for root in ["/ada", "/team", "/team/hr"] {
+        let m = Machine::mount(&world.ada, root, Mode::Default).await;
+        m.mkdir("dir").await.unwrap();
+        for file in ["removed", "moved", "saved", "new"] {
+            m.write(file, REPLACE, file.as_bytes()).await.unwrap();
+        }
+        for item in ["dir", "removed", "moved", "saved"] {
+            world.share(&format!("{root}/{item}")).await;
+            world.unshare(&format!("{root}/{item}")).await;
+        }
+        m.rmdir("dir").await.unwrap();
+        m.unlink("removed").await.unwrap();
+        m.rename("moved", "moved~").await.unwrap();
+        m.rename("new", "saved").await.unwrap();
+        assert_eq!(m.read("saved").await.unwrap(), b"new");
+
+        let file = m.open("moved~", APPEND).await.unwrap();
+        m.append(&file, b" on").await.unwrap();
+        world.other.remove(&path(&format!("{root}/moved~")), false).await.unwrap();
+        assert_eq!(m.close(file).await, Ok(()), "it becomes a conflict copy");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_manager_gets_no_trash_folder() {
+    let world = World::new().await;
+    let m = Machine::mount(&world.ada, "/ada", Mode::Default).await;
+    for name in [".Trash", ".Trash-1000"] {
+        assert_eq!(m.mkdir(name).await, Err(Errno::EPERM));
+    }
+    for name in [".Trash-notes", "p/.Trash-1000"] {
+        m.mkdir(name).await.unwrap();
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn conflict_copies_and_orphans_never_gain_readers() {
+    let world = World::new().await;
+    let m = Machine::mount(&world.ada, "/ada/p", Mode::Default).await;
+    let other = Machine::mount(&world.other, "/ada/p", Mode::Default).await;
+    m.mkdir("hr").await.unwrap();
+    for file in ["secret", "hr/pay"] {
+        m.write(file, REPLACE, b"old").await.unwrap();
+    }
+    for item in ["/ada/p/secret", "/ada/p/hr"] {
+        world.restrict(item).await;
+    }
+    let mut files = Vec::new();
+    for name in ["secret", "taken", "hr/pay", "hr/new"] {
+        let file = m.open(name, APPEND).await.unwrap();
+        m.append(&file, b"confidential").await.unwrap();
+        files.push(file);
+    }
+    let hr = m.resolve("hr").await.ok().unwrap();
+    let sub: FileName = "sub".parse().unwrap();
+    assert!(m.0.lookup(hr, &sub).await.is_err());
+
+    other.write("taken", REPLACE, b"first").await.unwrap();
+    world.restrict("/ada/p/taken").await;
+    for item in ["/ada/p/secret", "/ada/p/hr"] {
+        world.other.remove(&path(item), true).await.unwrap();
+    }
+    world.mkdir("/ada/p/hr").await;
+    assert!(m.0.mkdir((hr, &sub), 0o755, CALLER).await.is_err());
+    for file in files {
+        assert!(m.close(file).await.is_err());
+    }
+    assert_eq!(world.names("/ada/p").await, ["hr", "taken"]);
+    assert_eq!(world.names("/ada/p/hr").await, [""; 0]);
+    assert_eq!(m.unmount().await.len(), 4);
+}
