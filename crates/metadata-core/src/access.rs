@@ -183,41 +183,77 @@ pub(crate) fn reader(
     place: &Place,
     now: LogTime,
 ) -> Result<Option<Reader>, TableError> {
-    let Lists { lists, .. } = lists(tables, who, place, |_| true)?;
-    let grants = access(who, &lists, now);
-    let Some(role) = highest_role(&grants) else { return Ok(None) };
-    let administers = |grant: &Grant| grant.vault == place.home && grant.role == Role::Admin;
-    if grants.iter().any(administers) || owner(tables, &place.home)? == Some(who) {
-        return Ok(Some(Reader { role, since: 0 }));
-    }
-    let mut since = u64::MAX;
-    for Level { inode, .. } in place.levels.iter().rev() {
-        let is_granted = grants.iter().any(|grant| grant.vault == *inode);
-        let listed = if is_granted { listed_since(tables, who, inode, now)? } else { u64::MAX };
-        since = visible_since(tables, who, inode, since, listed)?;
-    }
-    Ok(Some(Reader { role, since }))
+    Readers::at(place).find(tables, who, now)
 }
 
-/// The log entry from which a user sees an inode's history, given the starts of their `inherited` access and of their
-/// access by the inode's own list.
-fn visible_since(
-    tables: &impl Tables,
-    who: PrincipalId,
-    inode: &InodeId,
-    inherited: u64,
-    listed: u64,
-) -> Result<u64, TableError> {
-    let adopted: Option<u64> = load(tables, Table::Adopted, inode.as_bytes())?;
-    let inherits_since = shared_vault(tables, inode)?.map(|vault| vault.inherits_since);
-    let Some(arrived) = adopted.max(inherits_since) else { return Ok(inherited.min(listed)) };
-    let continuity: Option<Continuity> = load(tables, Table::Adopted, &continuity_key(inode))?;
-    // Access that began after the change was interrupted.
-    let preserved = continuity.filter(|it| inherited.min(listed) <= it.at).and_then(|it| {
-        let index = it.readers.binary_search_by_key(&who, |(reader, _)| *reader).ok()?;
-        Some(it.readers[index].1)
-    });
-    Ok(preserved.unwrap_or(inherited.max(arrived)).min(listed))
+/// Evaluates several users at one place, and reads what they have in common once.
+pub(crate) struct Readers<'a> {
+    place: &'a Place,
+    /// For each level of the place; empty until a user needs them.
+    arrivals: Vec<Arrival>,
+}
+
+/// When an item came under the lists above it, and who kept its history then.
+struct Arrival {
+    sequence: u64,
+    continuity: Option<Continuity>,
+}
+
+impl<'a> Readers<'a> {
+    pub(crate) const fn at(place: &'a Place) -> Self {
+        Self { place, arrivals: Vec::new() }
+    }
+
+    /// As [`reader`].
+    pub(crate) fn find(
+        &mut self,
+        tables: &impl Tables,
+        who: PrincipalId,
+        now: LogTime,
+    ) -> Result<Option<Reader>, TableError> {
+        let place = self.place;
+        let Lists { lists, .. } = lists(tables, who, place, |_| true)?;
+        let grants = access(who, &lists, now);
+        let Some(role) = highest_role(&grants) else { return Ok(None) };
+        let administers = |grant: &Grant| grant.vault == place.home && grant.role == Role::Admin;
+        if grants.iter().any(administers) || owner(tables, &place.home)? == Some(who) {
+            return Ok(Some(Reader { role, since: 0 }));
+        }
+        if self.arrivals.is_empty() {
+            let arrivals = place.levels.iter().map(|level| Arrival::of(tables, &level.inode));
+            self.arrivals = arrivals.collect::<Result<_, _>>()?;
+        }
+        let mut since = u64::MAX;
+        for (Level { inode, .. }, arrival) in place.levels.iter().zip(&self.arrivals).rev() {
+            let is_granted = grants.iter().any(|grant| grant.vault == *inode);
+            let listed = if is_granted { listed_since(tables, who, inode, now)? } else { u64::MAX };
+            since = arrival.visible_since(who, since, listed);
+        }
+        Ok(Some(Reader { role, since }))
+    }
+}
+
+impl Arrival {
+    fn of(tables: &impl Tables, inode: &InodeId) -> Result<Self, TableError> {
+        let adopted: Option<u64> = load(tables, Table::Adopted, inode.as_bytes())?;
+        let inherits_since = shared_vault(tables, inode)?.map(|vault| vault.inherits_since);
+        let Some(sequence) = adopted.max(inherits_since) else {
+            return Ok(Self { sequence: 0, continuity: None });
+        };
+        Ok(Self { sequence, continuity: load(tables, Table::Adopted, &continuity_key(inode))? })
+    }
+
+    /// The log entry from which a user sees the item's history, given the starts of their `inherited` access and of their
+    /// access by the item's own list.
+    fn visible_since(&self, who: PrincipalId, inherited: u64, listed: u64) -> u64 {
+        // Access that began after the change was interrupted.
+        let continuity = self.continuity.as_ref().filter(|it| inherited.min(listed) <= it.at);
+        let preserved = continuity.and_then(|it| {
+            let index = it.readers.binary_search_by_key(&who, |(reader, _)| *reader).ok()?;
+            Some(it.readers[index].1)
+        });
+        preserved.unwrap_or(inherited.max(self.sequence)).min(listed)
+    }
 }
 
 /// The log entry since which somebody has access by the list of a vault: their own place on it, or that of a group. Who has it

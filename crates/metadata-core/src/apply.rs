@@ -4,6 +4,7 @@
 //! each on an overlay of its own: an op that is refused leaves nothing behind, and one that relies
 //! on it meets a hash it did not expect and is refused too.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use coffer_model::bundle::{
@@ -115,6 +116,8 @@ pub(crate) struct Context<'a> {
     pub(crate) open_registration: bool,
     /// The vaults whose access records the author relied on.
     pub(crate) cited: BTreeSet<InodeId>,
+    /// The entries of access lists that the bundle's ops have read to preserve history.
+    pub(crate) list_entries_read: Cell<usize>,
 }
 
 /// The version of the state machine from which on all members understand an op; 0: all releases do.
@@ -210,6 +213,7 @@ fn apply_bundle<T: Tables>(
         core_version: in_force,
         open_registration: descriptor.open_registration,
         cited,
+        list_entries_read: Cell::new(0),
     };
     let mut frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
     let sequence = frontier.size();

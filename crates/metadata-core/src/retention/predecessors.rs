@@ -12,8 +12,8 @@ use coffer_model::object::{EntryKey, EntryLeaf, EntryState, HeadLeaf, Kind};
 use crate::apply::ops::kept::standing;
 use crate::query::{Holding, core_version, last_name};
 use crate::state::{
-    CORE_VERSION_CONTINUITY, Event, InodeState, OpRef, Row, after_prefix, former_key, left_name,
-    load,
+    CORE_VERSION_CONTINUITY, Event, InodeState, OpRef, Row, after_prefix, entry_key, former_key,
+    left_name, load, parse,
 };
 use crate::tables::{Table, TableError, Tables};
 
@@ -23,6 +23,8 @@ const BACKUP_MS_MAX: u64 = 10 * 60 * 1000;
 const LEFT_NAMES_MAX: usize = 64;
 /// Renames that are followed to find the current file. Beyond them, it is taken to exist.
 const RENAMES_MAX: usize = 8;
+/// Later than every op.
+const NOW: OpRef = OpRef { sequence: u64::MAX, index: u16::MAX };
 
 /// A file that a save has replaced.
 pub(crate) struct Predecessor {
@@ -32,13 +34,22 @@ pub(crate) struct Predecessor {
     pub(crate) began: OpRef,
     /// When it lost its last name.
     pub(crate) ended: Event,
-    /// When the last of its successors was deleted; none while that exists.
-    pub(crate) deleted: Option<Event>,
+}
+
+/// The state of the last file that has succeeded a predecessor.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Successor {
+    Exists,
+    Deleted(Event),
+    /// It was deleted at the time in question, and has been restored since.
+    Restored,
+    /// It was purged, or a file in between was.
+    Purged,
 }
 
 /// Whether an inode is a previous version of an existing file.
 pub(crate) fn is_version(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
-    Ok(predecessor(tables, inode)?.is_some_and(|it| it.deleted.is_none()))
+    predecessor(tables, inode)?.map_or(Ok(false), |it| Ok(it.deleted(tables)?.is_none()))
 }
 
 /// None for an inode that has a name, or was deleted rather than replaced.
@@ -46,40 +57,89 @@ pub(crate) fn predecessor(
     tables: &impl Tables,
     inode: &InodeId,
 ) -> Result<Option<Predecessor>, TableError> {
-    let Fate::Saved { name, began, ended } = fate(tables, inode)? else { return Ok(None) };
-    if core_version(tables)? < CORE_VERSION_CONTINUITY {
-        return Ok(None);
+    Ok(match fate(tables, inode)? {
+        Fate::Saved(saved) if core_version(tables)? >= CORE_VERSION_CONTINUITY => Some(saved),
+        _ => None,
+    })
+}
+
+impl Predecessor {
+    /// Since when it is trash; none while it is a version.
+    pub(crate) fn deleted(&self, tables: &impl Tables) -> Result<Option<Event>, TableError> {
+        Ok(match self.successor(tables, NOW)? {
+            Successor::Exists | Successor::Restored => None,
+            Successor::Deleted(deleted) if self.ended.at < deleted.at => Some(deleted),
+            Successor::Deleted(_) | Successor::Purged => Some(self.ended),
+        })
     }
-    let (mut followed, mut deleted) = (name, None);
-    for _ in 0..RENAMES_MAX {
-        let Some(last) = standing(tables, &followed)? else { return Ok(None) };
-        if last.leaf.kind == Kind::Directory {
-            deleted = Some(last.event());
-            break;
-        }
-        match fate(tables, &last.leaf.inode)? {
-            Fate::Linked => break,
-            Fate::Saved { name, .. } => followed = name,
-            Fate::Deleted(event) => {
-                deleted = Some(event);
-                break;
+
+    /// Its last successor just before an op, followed through renames.
+    pub(crate) fn successor(
+        &self,
+        tables: &impl Tables,
+        before: OpRef,
+    ) -> Result<Successor, TableError> {
+        let mut name = self.name;
+        for _ in 0..RENAMES_MAX {
+            let Some(holder) = last_holder(tables, &name, before)? else {
+                return Ok(Successor::Purged);
+            };
+            if holder.leaf.kind == Kind::Directory {
+                return Ok(Successor::Deleted(holder.event()));
             }
-            Fate::Purged => return Ok(None),
+            if holder.ended()?.is_none_or(|ended| before < ended) {
+                return Ok(Successor::Exists);
+            }
+            match fate(tables, &holder.leaf.inode)? {
+                Fate::Purged => return Ok(Successor::Purged),
+                Fate::Deleted(ended) if ended.at < before => return Ok(Successor::Deleted(ended)),
+                // What took its place has no row any more.
+                Fate::Saved(saved) if saved.ended.at < before && saved.name == name => {
+                    return Ok(Successor::Purged);
+                }
+                Fate::Saved(saved) if saved.ended.at < before => name = saved.name,
+                _ if holder.leaf.state == EntryState::Deleted
+                    && is_named_after(tables, &holder.leaf.inode, before)? =>
+                {
+                    return Ok(Successor::Restored);
+                }
+                _ => break,
+            }
         }
+        Ok(Successor::Exists)
     }
-    let deleted = deleted.map(|deleted| if deleted.at < ended.at { ended } else { deleted });
-    Ok(Some(Predecessor { name, began, ended, deleted }))
+}
+
+/// Whether an inode got its current or last name after an op.
+fn is_named_after(tables: &impl Tables, inode: &InodeId, op: OpRef) -> Result<bool, TableError> {
+    let Some(state) = load(tables, Table::Inodes, inode.as_bytes())? else { return Ok(false) };
+    last_name(tables, inode, &state)?.map_or(Ok(false), |(_, row)| Ok(op < row.began()?))
+}
+
+/// The row of the last inode that got a name before an op.
+fn last_holder(
+    tables: &impl Tables,
+    name: &EntryKey,
+    before: OpRef,
+) -> Result<Option<Row<EntryLeaf>>, TableError> {
+    if let Some(row) = standing(tables, name)?
+        && row.began()? < before
+    {
+        return Ok(Some(row));
+    }
+    let rows = tables.scan(
+        Table::Former,
+        &former_key(name, before),
+        &after_prefix(&entry_key(name)),
+        1,
+    )?;
+    rows.first().map(|(_, value)| parse(Table::Former, value)).transpose()
 }
 
 /// What became of an inode's last name.
 enum Fate {
     Linked,
-    /// Another file has taken the place that it had under `name`.
-    Saved {
-        name: EntryKey,
-        began: OpRef,
-        ended: Event,
-    },
+    Saved(Predecessor),
     Deleted(Event),
     /// It or its directory was purged.
     Purged,
@@ -102,7 +162,9 @@ fn fate(tables: &impl Tables, inode: &InodeId) -> Result<Fate, TableError> {
         _ if is_replaced => Some((held.began_at(), name)),
         _ => original_of_backup(tables, inode, &name, ended)?,
     };
-    Ok(saved.map_or(Fate::Deleted(ended), |(began, name)| Fate::Saved { name, began, ended }))
+    Ok(saved.map_or(Fate::Deleted(ended), |(began, name)| {
+        Fate::Saved(Predecessor { name, began, ended })
+    }))
 }
 
 /// The previous name of a file that was deleted under the name `backup`, if it was an editor's backup: it was renamed within

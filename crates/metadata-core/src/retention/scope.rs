@@ -7,7 +7,7 @@ use coffer_model::retention::{PurgeTarget, RetentionRule};
 use coffer_model::time::LogTime;
 
 use super::children::children;
-use super::predecessors::{Predecessor, predecessor};
+use super::predecessors::{Predecessor, Successor, predecessor};
 use super::rules::{self, DirectoryRule};
 use crate::apply::pages::STEP_ROWS_MAX;
 use crate::apply::pending_purge::{self, due};
@@ -36,6 +36,8 @@ pub(crate) struct Scope {
     /// The latest purge requests in effect that cover the inode's deletion, and its versions.
     purges_trash: Option<OpRef>,
     purges_versions: Option<OpRef>,
+    /// Whether it was in the trash when `purges_trash` was requested.
+    is_purge_requested: bool,
 }
 
 impl Scope {
@@ -55,6 +57,7 @@ impl Scope {
             predecessor: predecessor(tables, inode)?,
             purges_trash: None,
             purges_versions: None,
+            is_purge_requested: false,
         };
         let mut requests = Vec::new();
         for request in rules::requests_of(tables, &home)? {
@@ -75,10 +78,10 @@ impl Scope {
             let Some(held) = holding(tables, &level.inode)? else { return Ok(None) };
             let began = held.first.as_ref().unwrap_or(&held.began);
             scope.moved = scope.moved.max(began.time);
-            let ended = held.ended.as_ref().map(|end| Event { at: end.at, time: end.time });
             let own = scope.predecessor.as_ref().filter(|_| level.inode == *inode);
-            let (saved_as, deleted) = own.map_or((name, ended), |own| (own.name, own.deleted));
-            scope.deleted = scope.deleted.or(deleted);
+            let saved_as = own.map_or(name, |own| own.name);
+            let ended = held.ended.as_ref().filter(|_| own.is_none());
+            scope.deleted = scope.deleted.or(ended.map(|end| Event { at: end.at, time: end.time }));
             // What came here after a request is not part of it.
             requests.retain(|request| began.at < request.made.at);
             for EntryKey { directory, tag } in [name, saved_as] {
@@ -89,10 +92,33 @@ impl Scope {
         if scope.deleted.is_some_and(|deleted| Some(deleted.at) < scope.purges_versions) {
             scope.purges_versions = None;
         }
+        scope.is_purge_requested = scope.deleted.is_some_and(|it| Some(it.at) < scope.purges_trash);
+        scope.follow_successor(tables)?;
         if scope.rule.is_none() {
             scope.rule = rules::default_rule(tables)?;
         }
         Ok(Some(scope))
+    }
+
+    /// A predecessor shares the fate of its successor. Requests count it as it was listed when they were made; if the
+    /// successor is purged first, either kind removes it.
+    fn follow_successor(&mut self, tables: &impl Tables) -> Result<(), TableError> {
+        let Some(predecessor) = &self.predecessor else { return Ok(()) };
+        if let Some(request) = self.purges_trash.filter(|at| predecessor.ended.at < *at) {
+            let successor = predecessor.successor(tables, request)?;
+            self.is_purge_requested |=
+                matches!(successor, Successor::Deleted(_) | Successor::Purged);
+        }
+        if let Some(request) = self.purges_versions
+            && !matches!(
+                predecessor.successor(tables, request)?,
+                Successor::Exists | Successor::Purged
+            )
+        {
+            self.purges_versions = None;
+        }
+        self.deleted = predecessor.deleted(tables)?.or(self.deleted);
+        Ok(())
     }
 
     fn cover(&mut self, requests: &[rules::PurgeRequest], target: PurgeTarget) {
@@ -128,10 +154,6 @@ impl Scope {
             && !self.rule.as_ref().is_some_and(|rule| rule.keeps(began, ended, self.now))
     }
 
-    fn is_purge_requested(&self) -> bool {
-        self.deleted.is_some_and(|deleted| Some(deleted.at) < self.purges_trash)
-    }
-
     /// Whether the inode may be purged. Under rules, a directory waits until it is empty, because each item in it may have
     /// another rule or have been elsewhere at a time that is kept.
     pub(crate) fn may_purge(
@@ -145,10 +167,10 @@ impl Scope {
         {
             return Ok(true);
         }
-        let Some(deleted) = self.deleted else { return Ok(false) };
-        if self.is_purge_requested() {
+        if self.is_purge_requested {
             return Ok(true);
         }
+        let Some(deleted) = self.deleted else { return Ok(false) };
         if !self.has_rules {
             let waits =
                 self.predecessor.is_some() && !due(deleted.time, self.retention_ms, self.now);
@@ -192,10 +214,10 @@ pub(crate) fn requested_period(
     }
     let Some(scope) = Scope::of(tables, inode)? else { return Ok(None) };
     if let Some(Predecessor { began, ended, .. }) = scope.predecessor {
-        let is_requested = scope.is_purge_requested() || Some(ended.at) < scope.purges_versions;
+        let is_requested = scope.is_purge_requested || Some(ended.at) < scope.purges_versions;
         return Ok(is_requested.then_some((began, ended.at)));
     }
-    let deleted = scope.deleted.filter(|_| scope.is_purge_requested());
+    let deleted = scope.deleted.filter(|_| scope.is_purge_requested);
     Ok(holding(tables, inode)?.zip(deleted).map(|(held, deleted)| (held.began_at(), deleted.at)))
 }
 

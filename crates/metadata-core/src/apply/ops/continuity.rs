@@ -7,9 +7,10 @@ use std::collections::BTreeSet;
 
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, PrincipalId};
+use coffer_model::op::Rejection;
 
 use super::{Step, length};
-use crate::access::{members_of, owner, reader, shared_vault};
+use crate::access::{Readers, members_of, owner, shared_vault};
 use crate::apply::Stop;
 use crate::apply::tree::{Place, any_place};
 use crate::state::{CORE_VERSION_CONTINUITY, Continuity, ListedGroup, Usage, continuity_key, load};
@@ -19,6 +20,9 @@ use crate::tables::{Table, TableError, Tables};
 const READERS_MAX: usize = 1024;
 /// List entries that are read for each side of a change.
 const ENTRIES_MAX: usize = 8192;
+/// List entries that the ops of one bundle read before further such ops are rejected, and clients retry them. A move is a
+/// small op, so the size of a bundle does not bound this work.
+const BUNDLE_ENTRIES_MAX: usize = 16_384;
 
 /// The principals on some access lists, and the members of the groups among them.
 #[derive(Default)]
@@ -81,6 +85,7 @@ impl<T: Tables> Step<'_, '_, T> {
     pub(super) fn adopt(&mut self, inode: &InodeId, into: &Place) -> Result<(), Stop> {
         if self.keeps_continuity() {
             let mut after = Audience::default();
+            after.add_vaults(self.tables, &[*inode])?;
             after.add_vaults(self.tables, &into.vaults)?;
             let usage = self.preserve_history(&any_place(self.tables, inode)?, &after)?;
             self.charge(&into.home, inode, usage)?;
@@ -107,14 +112,19 @@ impl<T: Tables> Step<'_, '_, T> {
         item: &Place,
         after: &Audience,
     ) -> Result<Usage, Stop> {
+        let entries_read = self.context.list_entries_read.get();
+        if entries_read >= BUNDLE_ENTRIES_MAX {
+            return Err(Rejection::AccessChanged.into());
+        }
         let mut before = Audience::default();
         before.add_vaults(self.tables, &item.vaults)?;
+        self.context.list_entries_read.set(entries_read + before.entries_read + after.entries_read);
         // A user sees all of their own home. A group as the owner would pass that on to its members.
         let (owner, at) = (owner(self.tables, &item.home)?, self.at.sequence);
         let staying = before.principals.intersection(&after.principals);
-        let mut readers = Vec::new();
+        let (mut readers, mut at_item) = (Vec::new(), Readers::at(item));
         for who in staying.filter(|who| Some(**who) != owner).take(READERS_MAX) {
-            let since = reader(self.tables, *who, item, self.context.time)?.map(|it| it.since);
+            let since = at_item.find(self.tables, *who, self.context.time)?.map(|it| it.since);
             readers.extend(since.filter(|since| *since < at).map(|since| (*who, since)));
         }
         let inode = item.levels[0].inode;

@@ -206,3 +206,55 @@ fn what_a_user_deletes_is_trash_even_if_its_name_is_reused() {
         assert_eq!((world.versions("f0"), world.versions("f1")), (0, 1), "{number}");
     }
 }
+
+/// Proves S73 of docs/semantics.md.
+#[test]
+fn a_purge_removes_what_it_listed_whatever_takes_the_name_during_the_hold() {
+    for editor in EDITORS {
+        for (parts, restores, kept) in
+            [(TRASH, false, 0), (TRASH, true, 2), (VERSIONS, false, 2), (VERSIONS, true, 2)]
+        {
+            let mut world = World::with_saves(11, editor);
+            world.remove("f");
+            world.request(whole(world.home), parts);
+            if restores {
+                let name = key(inode("docs"), "f");
+                world.act(|draft, it| draft.undelete(it, name, inode("f3"), Kind::File));
+            } else {
+                world.create("f", 4);
+            }
+            world.pass(HOLD_MS);
+            assert_eq!(world.saves(), kept, "{editor:?} {parts:?} {restores}");
+        }
+    }
+}
+
+#[test]
+fn a_purge_finds_the_versions_whose_successors_it_has_removed() {
+    for (from, to) in [("g", "h"), ("h", "g")] {
+        let mut world = World::with_saves(11, Editor::Renames);
+        world.create("new", 4);
+        world.rename("new", from);
+        world.create("new", 5);
+        world.rename("new", from);
+        world.rename(from, to);
+        world.create("new", 6);
+        world.rename("new", to);
+        world.request(whole(world.home), VERSIONS);
+        world.pass(HOLD_MS);
+        assert_eq!(world.trash_rows(true), 0, "{from} to {to}");
+    }
+
+    // More backups than one page of the scan holds.
+    let mut world = World::with_saves(11, Editor::DeletesBackup);
+    for number in 4..270 {
+        world.rename("f", "f~");
+        world.create("f", number);
+        world.remove("f~");
+    }
+    world.remove("f");
+    let docs = inode("docs");
+    world.request(PurgeTarget { directory: docs, tag: Some(key(docs, "f").tag) }, TRASH);
+    world.pass(HOLD_MS);
+    assert_eq!(world.trash_rows(true), 0);
+}

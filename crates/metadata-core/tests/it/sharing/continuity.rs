@@ -207,3 +207,13 @@ fn members_of_a_group_keep_the_history_of_what_moves_into_their_restricted_folde
         assert_eq!([ALICE, BOB].map(|it| world.visible_versions(it, file)), expected);
     }
 }
+
+#[test]
+fn a_group_on_the_items_own_list_keeps_the_history_that_it_had_inherited() {
+    let (mut world, _, file) = history(11);
+    world.write_as(ALICE, file);
+    world.set_team(&[(BOB, false)]);
+    world.set_list(file, &[TEAM], false);
+    world.relocate(ALICE, file, world.home());
+    assert_eq!(world.visible_versions(BOB, file), 3);
+}
