@@ -61,8 +61,8 @@ impl History {
         held
     }
 
-    /// The lower bound: the user has held one grant since `time`, or was put on a list below it, and the item has stayed
-    /// in its share.
+    /// The lower bound: the user has held one grant since `time`, or was put on a list below it, or got another as the
+    /// item moved or lost its restriction.
     pub(super) fn must_see(&self, user: Name, id: Id, time: usize) -> bool {
         if sees_everything(self.now(), user, id) {
             return true;
@@ -86,8 +86,8 @@ impl History {
             let mut grants = state.grants(user, id);
             grants.retain(|new| {
                 let mut below = state.ancestry(id).take_while(|id| *id != new.list);
-                held.iter().any(|old| continues(new, old))
-                    && below.all(|id| state.items[id].arrived <= time)
+                let has_arrived = below.any(|id| state.items[id].arrived == state.time);
+                held.iter().any(|old| has_arrived || continues(new, old))
             });
             held = grants;
         }

@@ -42,7 +42,7 @@ pub(super) struct Item {
     /// Oldest first; empty for a folder.
     pub(super) versions: Vec<Version>,
     pub(super) list: Option<List>,
-    /// When it last moved between shares or had a restriction lifted. Its earlier past stays with the owner (S61).
+    /// When it last moved between shares or had a restriction lifted. Those who gained access then see no earlier past (S61).
     pub(super) arrived: usize,
 }
 
