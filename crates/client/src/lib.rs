@@ -81,6 +81,7 @@ pub use transport::{
 pub use tree::restore::{SetBack, SetBackMode};
 pub use tree::sync::{Emptied, SyncReport};
 pub use tree::verify::{Fate, VerifyReport};
+pub use types::directory_id::DirectoryId;
 pub use types::error::ClientError;
 pub use types::filter::Selection;
 pub use types::options::{

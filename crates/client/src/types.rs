@@ -1,6 +1,7 @@
 //! The values that callers pass in and get back: options, results, progress and errors.
 
 pub(crate) mod clock;
+pub(crate) mod directory_id;
 pub(crate) mod error;
 pub(crate) mod filter;
 pub(crate) mod options;

@@ -342,7 +342,7 @@ pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
         sha256: Bytes::new(),
         has_access_list: stat.has_access_list,
         restricted: stat.is_restricted,
-        id: stat.inode.map(|inode| inode.to_string()).unwrap_or_default(),
+        id: stat.directory.map(|id| id.to_string()).unwrap_or_default(),
     }
 }
 

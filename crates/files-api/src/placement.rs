@@ -26,8 +26,8 @@ pub(crate) fn based(
     if directory.home().is_none() || directory == *path || !directory.contains(path) {
         return Err(rejected("base.path", "must be a directory above the destination"));
     }
-    let inode = base.id.parse().map_err(|_| rejected("base.id", "must be a `File.id`"))?;
-    Ok(session.within(&directory, inode))
+    let id = base.id.parse().map_err(|error| refusal(&error))?;
+    Ok(session.within(&directory, id))
 }
 
 impl Files {

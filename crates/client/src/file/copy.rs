@@ -15,7 +15,7 @@ use crate::metadata::inode::{Directory, Found, attrs_and_head, join, open_attrib
 use crate::metadata::verify::{Listing, Vault};
 use crate::namespace::effects::{Audience, Effects, is_restricted, record_access, record_path};
 use crate::namespace::names::{check_etag, new_directory_attributes};
-use crate::namespace::placement::Site;
+use crate::namespace::placement::{Site, guard_of};
 use crate::namespace::resolve::all_of_a_small_file;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -164,6 +164,11 @@ impl Session {
         let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
         let copied = async {
             self.restrict(to).await?;
+            // Another file may have had the name at that moment.
+            let stat = self.stat(to).await?;
+            if !stat.is_restricted || stat.etag != etag {
+                return Err(ClientError::Conflict { what: to.to_string() });
+            }
             self.copy_content(found, content, to, &options, progress).await
         };
         let copied = Box::pin(copied).await;
@@ -232,7 +237,8 @@ impl Session {
             }
             let found = copying.snapshot.locate(from, attrs_and_head()).await?.live(from)?;
             let restricts = copying.place_file(&found, to, current, &receiver).await?;
-            copying.file(from, to, &receiver.session, target_etag.clone(), restricts).await?;
+            let if_etag = target_etag.clone().or_else(|| guard_of(current));
+            copying.file(from, to, &receiver.session, if_etag, restricts).await?;
         }
         self.save_marks_if_due().await?;
         Ok(copying.effects)
@@ -288,8 +294,9 @@ impl Copying<'_> {
                 continue;
             }
             let restricts = self.place_file(found, &to, current.as_ref(), &parent.receiver).await?;
-            if restricts || stat.length > SMALL_BYTES_MAX {
-                self.file(&from, &to, session, None, restricts).await?;
+            let if_etag = guard_of(current.as_ref());
+            if restricts || if_etag.is_some() || stat.length > SMALL_BYTES_MAX {
+                self.file(&from, &to, session, if_etag, restricts).await?;
             } else {
                 small.push((from, to));
             }

@@ -61,13 +61,14 @@ impl Session {
     ) -> Result<Restored, ClientError> {
         let item = Box::pin(self.without_base().item(path, which)).await?;
         let plan = Box::pin(self.plan_restore(&item, path, to, if_etag)).await?;
-        let Plan { mut session, parents, wanted, method, effects } = plan;
+        let Plan { mut session, parents, wanted, method, effects, guard } = plan;
         for (parent, restricts) in parents {
             let attributes = new_directory_attributes();
             session = Box::pin(session.enter_new_directory(&parent, attributes, restricts)).await?;
         }
         match (method, &wanted) {
             (Method::Copy { restricts }, Some(head)) => {
+                let if_etag = if_etag.or(guard.as_deref());
                 Box::pin(session.copy_back(&item.found, head, to, if_etag, restricts)).await?;
             }
             _ => Box::pin(session.put_back(&item, wanted, method, to, if_etag)).await?,

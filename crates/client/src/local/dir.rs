@@ -210,6 +210,7 @@ impl LocalDir {
         let ctime_ns = (kind == Kind::Directory || found.st_nlink <= 1).then(|| ctime_ns(&found));
         let stat = Stat {
             inode: None,
+            directory: None,
             kind,
             mode: Mode::from_raw_mode(found.st_mode).bits(),
             mtime_ns,

@@ -28,6 +28,7 @@ use coffer_proto::v1 as pb;
 use crate::metadata::Metadata;
 use crate::metadata::shares::MESSAGES;
 use crate::metadata::verify::{Checked, Vault};
+use crate::types::directory_id::DirectoryId;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
 
@@ -74,6 +75,22 @@ impl Directory {
     /// Whether it is such a directory.
     pub(crate) fn is_out_of_reach(&self) -> bool {
         self.inode == InodeId::from_bytes([0; 16])
+    }
+
+    /// Its identifier by the current key.
+    pub(crate) fn id(&self, cluster: &ClusterId) -> DirectoryId {
+        let Self { inode, generation, .. } = *self;
+        DirectoryId {
+            inode,
+            generation,
+            commitment: self.secret.commitment(cluster, &inode, generation),
+        }
+    }
+
+    /// Whether its keys include the one that `id` commits to.
+    pub(crate) fn has_id(&self, cluster: &ClusterId, id: &DirectoryId) -> bool {
+        let secret = self.of(id.generation);
+        secret.is_ok_and(|it| it.commitment(cluster, &self.inode, id.generation) == id.commitment)
     }
 
     /// Encrypts the name of `inode` with the current key, and returns that key's generation too.
@@ -542,6 +559,7 @@ impl Metadata {
         let (cluster, inode) = (&self.connection().cluster, found.inode());
         let mut stat = Stat {
             inode: Some(inode),
+            directory: found.directory().map(|directory| Box::new(directory.id(cluster))),
             kind: found.kind(),
             mode: 0,
             mtime_ns: 0,

@@ -437,6 +437,7 @@ impl Session {
         let attrs = open_attributes(&self.connection().cluster, root.inode, key, &attrs)?;
         Ok(Stat {
             inode: Some(root.inode),
+            directory: Some(Box::new(root.id(&self.connection().cluster))),
             mode: attrs.mode.bits(),
             mtime_ns: attrs.mtime_ns,
             ..top()
@@ -581,6 +582,7 @@ impl ListToken {
 fn top() -> Stat {
     Stat {
         inode: None,
+        directory: None,
         kind: Kind::Directory,
         mode: 0o555,
         mtime_ns: 0,

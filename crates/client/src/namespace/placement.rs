@@ -9,7 +9,7 @@ use coffer_model::object::Role;
 use crate::metadata::inode::{Directory, Found, attrs_and_head, nothing};
 use crate::metadata::verify::Vault;
 use crate::namespace::acl::sharing::AccessChange;
-use crate::namespace::effects::Audience;
+use crate::namespace::effects::{Audience, is_restricted};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
@@ -50,6 +50,11 @@ impl Destination {
     pub(crate) fn vault(&self) -> &Arc<Vault> {
         self.current.as_ref().map_or(&self.directory.vault, |found| &found.vault)
     }
+}
+
+/// The etag that a write over a restricted file must require: a new file under its name would have the directory's readers.
+pub(crate) fn guard_of(current: Option<&Found>) -> Option<String> {
+    current.filter(|found| is_restricted(found.inode(), &found.vault)).map(Found::etag)
 }
 
 impl Session {

@@ -2,24 +2,36 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use coffer_model::id::InodeId;
+use coffer_model::id::{ClusterId, InodeId};
 use coffer_model::name::RemotePath;
 
 use super::Session;
 use crate::metadata::inode::{Directory, join};
+use crate::types::directory_id::DirectoryId;
 use crate::types::error::ClientError;
 
 pub(crate) struct Base {
     /// The path by which the caller knows the directory.
     pub(crate) path: RemotePath,
     pub(crate) inode: InodeId,
-    /// Its keys, if the caller has opened it.
-    pub(crate) known: Option<Arc<Directory>>,
+    /// The latest of its keys that was seen, unless the caller checks the readers of whatever has that inode.
+    known: Mutex<Option<DirectoryId>>,
     /// Where it was last found.
     current: Mutex<RemotePath>,
 }
 
 impl Base {
+    /// Whether a directory is the base. From then on its current key is required, which a revoked user does not know.
+    pub(crate) fn admits(&self, cluster: &ClusterId, directory: &Directory) -> bool {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_base = directory.inode == self.inode
+            && known.as_ref().is_none_or(|id| directory.has_id(cluster, id));
+        if is_base {
+            *known = Some(directory.id(cluster));
+        }
+        is_base
+    }
+
     pub(crate) fn current(&self) -> RemotePath {
         self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -30,16 +42,21 @@ impl Base {
 }
 
 impl Session {
-    /// The same session, in which `path` and the paths below it refer to the directory `inode`. They follow it when it is
+    /// The same session, in which `path` and the paths below it refer to the directory `id`. They follow it when it is
     /// renamed or moved, and fail with [`ClientError::NotFound`] once it is deleted. Missing parents are created only below it.
     #[must_use]
-    pub fn within(&self, path: &RemotePath, inode: InodeId) -> Self {
+    pub fn within(&self, path: &RemotePath, id: DirectoryId) -> Self {
+        self.with_base(path, id.inode, Some(id))
+    }
+
+    /// The same by inode alone. Any writer can sign an entry for it, so the caller must check who can read what it finds.
+    pub(crate) fn within_inode(&self, path: &RemotePath, inode: InodeId) -> Self {
         self.with_base(path, inode, None)
     }
 
-    /// The same for a directory that is already open, whose keys must then match too.
+    /// The same for a directory that is already open.
     pub(crate) fn within_directory(&self, path: &RemotePath, directory: &Arc<Directory>) -> Self {
-        self.with_base(path, directory.inode, Some(Arc::clone(directory)))
+        self.within(path, directory.id(&self.connection().cluster))
     }
 
     /// The same for the directory `parent` that holds `path`. A file that is shared by itself has none that the user could follow.
@@ -68,9 +85,9 @@ impl Session {
         }
     }
 
-    fn with_base(&self, path: &RemotePath, inode: InodeId, known: Option<Arc<Directory>>) -> Self {
+    fn with_base(&self, path: &RemotePath, inode: InodeId, known: Option<DirectoryId>) -> Self {
         let current = Mutex::new(self.real_path(path).unwrap_or_else(|_| path.clone()));
-        let base = Base { path: path.clone(), inode, known, current };
+        let base = Base { path: path.clone(), inode, known: Mutex::new(known), current };
         Self { base: Some(Arc::new(base)), ..self.clone() }
     }
 }

@@ -8,6 +8,7 @@ use tokio::sync::oneshot;
 use super::groups::{add, user};
 use super::sharing::{People, is_denied, names, write};
 use super::*;
+use crate::DirectoryId;
 use crate::{
     AccessChange, AccessEffect, CopyOptions, Effects, Guards, Moment, SetBack, SetBackMode, Which,
 };
@@ -39,6 +40,10 @@ impl Office {
 
     async fn mkdir(&self, at: &str) {
         self.ada.mkdir(&path(at), true).await.unwrap();
+    }
+
+    async fn id_of(&self, at: &str) -> DirectoryId {
+        *self.ada.stat(&path(at)).await.unwrap().directory.unwrap()
     }
 
     async fn revision(&self) -> u64 {
@@ -87,8 +92,7 @@ fn gain(at: &str, who: &str) -> AccessEffect {
 async fn a_base_directory_is_followed_and_never_created_again() {
     let office = Office::new().await;
     let Office { people, ada, .. } = &office;
-    let inode = ada.stat(&path("/ada/p/hr")).await.unwrap().inode.unwrap();
-    let inside = ada.within(&path("/ada/p/hr"), inode);
+    let inside = ada.within(&path("/ada/p/hr"), office.id_of("/ada/p/hr").await);
     office.rename("/ada/p/hr", "/ada/p/people").await;
     office.mkdir("/ada/p/hr").await;
     // The next write rotates keys at the new path.
@@ -152,6 +156,7 @@ async fn an_upload_goes_to_no_successor_of_its_destination() {
     }
 }
 
+/// Proves S82 of docs/semantics.md.
 #[tokio::test]
 async fn a_copy_stays_restricted_or_names_who_gains() {
     let office = Office::new().await;
@@ -206,6 +211,7 @@ async fn small_files_are_copied_in_few_revisions() {
     assert!(office.revision().await - before < 25);
 }
 
+/// Proves S82 of docs/semantics.md.
 #[tokio::test]
 async fn a_restore_chooses_no_folder_with_more_readers() {
     let office = Office::new().await;
@@ -261,6 +267,7 @@ async fn a_restore_reveals_no_later_version_and_keeps_a_files_restriction() {
 }
 
 /// Before each write of the rollback, a copy of the cluster's state is kept. Bob finds nothing secret in any of them.
+/// Proves S82 of docs/semantics.md.
 #[tokio::test]
 async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
     for is_deleted in [false, true] {
@@ -387,4 +394,26 @@ async fn undoing_a_rollback_keeps_later_work() {
     }
     assert_eq!(names(ada, "/ada/p").await, ["hr", "later", "new", "used"]);
     assert_eq!(read(ada, "/ada/p/used/deep/new").await.unwrap(), b"new");
+}
+
+#[tokio::test]
+async fn a_directory_with_the_inode_of_the_base_but_another_key_receives_nothing() {
+    let office = Office::new().await;
+    let inode = office.id_of("/ada/p").await.inode;
+    let id = DirectoryId { inode, ..office.id_of("/ada/p/hr").await };
+    let inside = office.ada.within(&path("/ada/p/hr"), id.to_string().parse().unwrap());
+    assert!(write(&inside, "/ada/p/hr/new", b"secret").await.is_err());
+    assert_eq!(names(&office.bob, "/ada/p").await, ["hr"]);
+}
+
+#[tokio::test]
+async fn a_base_does_not_return_to_a_key_that_it_has_seen_rotated() {
+    let Office { ada, .. } = &Office::new().await;
+    let (hr, cluster) = (path("/ada/p/hr"), ada.connection().cluster);
+    let before = ada.directory(&hr).await.unwrap();
+    let inside = ada.within_directory(&hr, &before);
+    ada.rotate_keys(&hr).await.unwrap();
+    assert!(inside.base_of(&hr).unwrap().admits(&cluster, &before));
+    write(&inside, "/ada/p/hr/new", b"secret").await.unwrap();
+    assert!(!inside.base_of(&hr).unwrap().admits(&cluster, &before));
 }

@@ -5,11 +5,15 @@ use coffer_model::name::{FileName, RemotePath};
 use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 
+use crate::types::directory_id::DirectoryId;
+
 /// What is known about a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stat {
     /// The inode; none for `/`.
     pub inode: Option<InodeId>,
+    /// Identifies a directory that the user can open, for [`crate::Session::within`].
+    pub directory: Option<Box<DirectoryId>>,
     /// What it is.
     pub kind: Kind,
     /// Permission bits.

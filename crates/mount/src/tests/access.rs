@@ -2,6 +2,7 @@
 
 use super::*;
 
+/// Proves S83 of docs/semantics.md.
 #[tokio::test(start_paused = true)]
 async fn removals_and_renames_keep_access_lists() {
     let world = World::new().await;

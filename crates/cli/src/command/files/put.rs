@@ -68,8 +68,8 @@ impl Put {
                 if directory.split().is_some() {
                     session.mkdir(&directory, true).await?;
                     // A later source must not create it again, without its access list.
-                    let inode = session.stat(&directory).await?.inode;
-                    pinned = inode.map(|inode| session.within(&directory, inode));
+                    let id = session.stat(&directory).await?.directory;
+                    pinned = id.map(|id| session.within(&directory, *id));
                 }
             }
             let session = pinned.as_ref().unwrap_or(session);

@@ -10,7 +10,7 @@ use super::Item;
 use crate::metadata::verify::Checked;
 use crate::namespace::effects::{Audience, Effects, is_restricted};
 use crate::namespace::names::{check_etag, is_within_reach};
-use crate::namespace::placement::{Destination, Site};
+use crate::namespace::placement::{Destination, Site, guard_of};
 use crate::session::Session;
 use crate::types::error::ClientError;
 
@@ -29,6 +29,8 @@ pub(super) struct Plan {
     pub(super) wanted: Option<Checked<HeadLeaf>>,
     pub(super) method: Method,
     pub(super) effects: Effects,
+    /// The etag that a copy requires at the destination.
+    pub(super) guard: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,6 +68,7 @@ impl Session {
             wanted,
             method: Method::Revert,
             effects: Effects::default(),
+            guard: guard_of(current),
         };
         if current.is_some_and(|found| found.inode() == item.found.inode()) {
             return Ok(plan);

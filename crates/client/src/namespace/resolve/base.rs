@@ -1,13 +1,11 @@
 //! Resolving a path through the session's base directory. The directory is looked for where it was last found, and traced by
 //! its inode if something else is there.
 
-use std::sync::Arc;
-
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
 
 use super::Place;
-use crate::metadata::inode::{Directory, Found, Keys, Located, Secret, nothing};
+use crate::metadata::inode::{Directory, Found, Keys, Located, nothing};
 use crate::session::Session;
 use crate::session::base::{Base, rebased};
 use crate::types::error::ClientError;
@@ -75,15 +73,12 @@ impl Session {
         }
     }
 
-    /// Any writer can sign an entry with any inode ID, so known keys must match too.
-    fn is_base(&self, base: &Base, directory: &Arc<Directory>) -> bool {
-        let has_keys_of = |known: &Arc<Directory>| {
-            let (secret, cluster) =
-                (Secret::Directory(Arc::clone(directory)), &self.connection().cluster);
-            secret.continues(Keys::Directory(known), cluster, base.inode)
-        };
-        directory.inode == base.inode
-            && (self.metadata.is_past() || base.known.as_ref().is_none_or(has_keys_of))
+    /// A past state has earlier keys, and is only read.
+    fn is_base(&self, base: &Base, directory: &Directory) -> bool {
+        match self.metadata.is_past() {
+            true => directory.inode == base.inode,
+            false => base.admits(&self.connection().cluster, directory),
+        }
     }
 
     /// The current path of the base directory.

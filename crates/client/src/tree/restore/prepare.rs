@@ -200,7 +200,7 @@ async fn park(
     let name = format!("{PARKED}{}", hex::encode(random_bytes::<8>()));
     let name: FileName = name.parse().map_err(|_| ClientError::Stopped)?;
     for (inode, directory) in directories {
-        let (path, inside) = (join(&directory, &name)?, session.within(&directory, inode));
+        let (path, inside) = (join(&directory, &name)?, session.within_inode(&directory, inode));
         let mut attempts = session.attempts(path.to_string());
         loop {
             let located = match inside.locate_to_link(&path, nothing()).await {
