@@ -77,7 +77,9 @@ impl Cluster {
         let planned = planned.map(|effects| self.announce(effects));
         let mut copy = Box::pin(session.copy_with(&source, &target, &apply, &Silent));
         let mut done = None;
-        if let Some(meanwhile) = meanwhile {
+        if let Some(meanwhile) = meanwhile
+            && session.stat(&target).await.is_err()
+        {
             // The copy pauses once it has created its top directory.
             while done.is_none() && session.stat(&target).await.is_err() {
                 done = self.until_next_write(copy.as_mut()).await;

@@ -28,7 +28,11 @@ impl Change<'_> {
         }
         let &(id, then) = holders.first()?;
         let is_visible = history.must_find(user, root, id, then);
-        if !is_visible && holders.len() > 1 {
+        // A rollback may have reverted it just before it left the path.
+        let count = |state: &State| state.items[id].versions.len();
+        let was_reverted =
+            history.states.get(then.time + 1).is_some_and(|next| count(next) > count(then));
+        if was_reverted || !is_visible && holders.len() > 1 {
             return Some(Expect::Unspecified);
         }
         self.restore(id, then, (path, path), is_visible)
