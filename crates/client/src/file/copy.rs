@@ -109,6 +109,11 @@ impl Session {
         options: &CopyOptions,
         progress: &dyn Progress,
     ) -> Result<Effects, ClientError> {
+        // A failed copy reports no effects, so a clash inside an existing directory must be found before anything is written.
+        if !options.dry_run && self.stat(to).await.is_ok_and(|stat| stat.kind == Kind::Directory) {
+            let check = CopyOptions { dry_run: true, ..options.clone() };
+            Box::pin(self.copy_item(from, to, &check, Restrictions::Keep, &Silent)).await?;
+        }
         Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
     }
 
