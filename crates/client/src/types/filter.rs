@@ -38,7 +38,8 @@ impl Selection {
         for text in excluded {
             // Names are matched in NFC.
             let text: String = text.trim_end_matches('/').nfc().collect();
-            let pattern = Pattern::new(text.trim_start_matches('/')).map_err(|error| {
+            let relative = text.trim_start_matches("./").trim_start_matches('/');
+            let pattern = Pattern::new(relative).map_err(|error| {
                 let what = format!("invalid pattern {text}: {error}");
                 ClientError::Invalid { what }
             })?;
@@ -106,6 +107,7 @@ mod tests {
             ("node_modules/", &["node_modules", "app/node_modules"], &["node_modules2"]),
             ("Cafe\u{301}", &["Caf\u{e9}"], &["Cafe"]),
             ("/build", &["build"], &["app/build"]),
+            ("./build/", &["build"], &["app/build"]),
             ("docs/*.tmp", &["docs/a.tmp"], &["docs/deep/a.tmp", "a.tmp"]),
             ("docs/**/*.tmp", &["docs/a.tmp", "docs/deep/er/a.tmp"], &["a.tmp"]),
         ];
