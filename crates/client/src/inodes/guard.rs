@@ -18,7 +18,9 @@ use crate::types::error::ClientError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessRisk {
     /// Whatever takes the item's place would not have its access list.
-    #[error("{0} has its own access list; write to it in place, or use `coffer mv` or `coffer rm`")]
+    #[error(
+        "{0} has its own access list; use `coffer mv` or `coffer rm`, and edit such a file in place"
+    )]
     EndsList(RemotePath),
     /// More users could read the item at its destination.
     #[error("{0} is restricted, and more users could read it at its destination; use `coffer mv`")]

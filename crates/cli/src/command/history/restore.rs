@@ -92,7 +92,7 @@ impl Restore {
         {
             Err(error @ ClientError::Exists { .. }) if is_undelete => {
                 output::remark(&format!(
-                    "list earlier versions with `coffer versions {of}` and restore one with `--version`"
+                    "list earlier items with `coffer versions {of}`, and restore one with `--version` and `--to`"
                 ));
                 return Err(error.into());
             }
@@ -133,7 +133,9 @@ impl Restore {
         };
         console.told(&with_effects(restored, &done), &text);
         if !done.removed.is_empty() {
-            output::remark(&format!("the replaced content is kept; see `coffer versions {to}`"));
+            output::remark(&format!(
+                "the replaced item is in the trash; see `coffer versions {to}`"
+            ));
         }
         Ok(())
     }

@@ -58,7 +58,8 @@ impl AccessList {
         let state = if self == Self::Restricts { "restricted" } else { "shared" };
         let what = format!(
             "{outcome}: {at} is {state} and missing from the source. If you renamed or moved it, do the same with \
-             `coffer mv`; otherwise delete it with `coffer rm -r`, or skip it with --exclude"
+             `coffer mv`; otherwise delete it with `coffer rm -r`. Excluding it disables this check, and a renamed \
+             copy is then uploaded without its access list"
         );
         ClientError::Invalid { what }
     }
