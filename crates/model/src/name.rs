@@ -65,12 +65,6 @@ impl FileName {
         Self::checked(text.to_owned())
     }
 
-    /// The form in which macOS writes the name, if that is another one.
-    pub fn decomposed(&self) -> Option<String> {
-        let other: String = self.0.nfd().collect();
-        (other != self.0).then_some(other)
-    }
-
     fn checked(text: String) -> Result<Self, NameError> {
         if text.is_empty() {
             return Err(NameError::Empty);
