@@ -282,7 +282,8 @@ fn nightly_runs_tell_what_they_pass_over() {
         .unwrap();
     assert_eq!(fs::read_link(work.join("one")).unwrap().to_str(), Some("docs/build/file"));
 
-    // A disk that keeps whole seconds gives back another time than it got.
+    // An archive that keeps whole seconds gives back another time than it got. This disk does not round, so the new time
+    // is stored once, and the next change within that second is still found.
     let file = home.join("docs/timed");
     fs::write(&file, "same").unwrap();
     let set = |time: Duration| {
@@ -292,7 +293,12 @@ fn nightly_runs_tell_what_they_pass_over() {
     set(Duration::new(1_700_000_001, 987_654_321));
     sync(&[source, "/alice/home"]);
     set(Duration::from_secs(1_700_000_001));
+    assert!(sync(&[source, "/alice/home"]).contains("timed"));
     assert!(!sync(&[source, "/alice/home"]).contains("timed"));
+    fs::write(&file, "next").unwrap();
+    set(Duration::new(1_700_000_001, 5));
+    sync(&[source, "/alice/home"]);
+    assert_eq!(cluster.coffer("alice", &["cat", "/alice/home/docs/timed"]).unwrap(), "next");
 }
 
 /// Goal: of a file that somebody writes to while it is stored, the user learns it.
