@@ -326,6 +326,13 @@ fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
         machines.wait_for_exit(name);
         assert!(machines.log(name).contains("removed from the cluster"));
     }
+    // Until it has compared its chunks, the node reports none as missing.
+    wait_for("the returned node to hold its share", || {
+        let log = machines.log("three-storage");
+        let since = log.split_once("recovered from an older state").map(|(_, since)| since);
+        Ok(since.is_some_and(|since| since.contains("has proven its share")).then_some(()))
+    })
+    .unwrap();
     let status = machines.wait_until_recovered(1);
     assert_eq!(
         (&status["recovery"]["revision"], &status["recovery"]["purging_suspended"]),
