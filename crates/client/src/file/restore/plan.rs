@@ -71,6 +71,8 @@ impl Session {
             guard: guard_of(current),
         };
         if current.is_some_and(|found| found.inode() == item.found.inode()) {
+            // Without its keys, the item would seem to have nothing to revert.
+            item.found.secret.keys()?;
             return Ok(plan);
         }
         let is_in_place = path.split().map(|it| it.0) == to.split().map(|it| it.0);
