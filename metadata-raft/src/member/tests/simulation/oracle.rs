@@ -43,7 +43,8 @@ struct Log {
     chains: BTreeMap<Object, Vec<Stood>>,
     /// Since when inodes have no name, by log time.
     nameless: BTreeMap<InodeId, LogTime>,
-    purged: BTreeSet<InodeId>,
+    /// Inodes that were replaced or renamed. Only these can be kept as a previous version of another file.
+    displaced: BTreeSet<InodeId>,
     /// What does not follow from what was there.
     broken: Vec<String>,
 }
@@ -54,7 +55,7 @@ impl Log {
             requests: BTreeMap::new(),
             chains: BTreeMap::new(),
             nameless: BTreeMap::new(),
-            purged: BTreeSet::new(),
+            displaced: BTreeSet::new(),
             broken: Vec::new(),
         };
         let mut ops: BTreeMap<u64, Vec<Op>> = BTreeMap::new();
@@ -63,7 +64,7 @@ impl Log {
             let logged: LoggedOp = decode("logged op", value).unwrap();
             ops.entry(sequence).or_default().push(decode("op", &logged.op).unwrap());
         }
-        let mut last = LogTime::ZERO;
+        let (mut last, purges) = (LogTime::ZERO, purges(rows));
         for (_, _, value) in rows.iter().filter(|(table, ..)| *table == Table::Log) {
             let LogEntry { sequence, body, time } = decode("log entry", value).unwrap();
             if time < last {
@@ -73,7 +74,11 @@ impl Log {
             let (header, outcomes) = match body {
                 LogBody::Bundle { header, outcomes, .. } => (header, outcomes),
                 LogBody::System(SystemOp::Purge { inode }) => {
-                    log.purge(sequence, inode, time);
+                    if purges.get(&inode) == Some(&sequence) {
+                        log.purge(sequence, inode, time);
+                    } else if !log.displaced.contains(&inode) {
+                        log.broken.push(format!("the purge at {sequence} kept {inode}"));
+                    }
                     continue;
                 }
                 LogBody::System(_) => continue,
@@ -115,7 +120,9 @@ impl Log {
                 if former != inode =>
             {
                 self.nameless.entry(former).or_insert(time);
+                self.displaced.insert(former);
             }
+            (Some((inode, EntryState::Moved { .. })), _) => drop(self.displaced.insert(inode)),
             _ => {}
         }
         let hash = Some(change.leaf_hash(cluster));
@@ -125,9 +132,6 @@ impl Log {
     /// A purge takes away the versions of an inode that has had no name for long enough, and the tombstones of all names
     /// that it had.
     fn purge(&mut self, sequence: u64, inode: InodeId, time: LogTime) {
-        if !self.purged.insert(inode) {
-            return;
-        }
         let since = self.nameless.get(&inode);
         if since.is_none_or(|since| time < since.plus_ms(RETENTION_MS)) {
             self.broken
@@ -206,17 +210,20 @@ pub(super) fn judge(records: &[Record], rows: &Rows, cluster: &ClusterId) -> Vec
     wrong
 }
 
-/// How many inodes were purged.
-pub(super) fn purged(rows: &Rows) -> usize {
-    let logged = rows.iter().filter(|(table, ..)| *table == Table::Log);
-    let purged = logged.filter_map(|(_, _, value)| {
-        let LogEntry { body, .. } = decode("log entry", value).ok()?;
+/// The purged inodes, each with the sequence of the entry that removed it.
+///
+/// That is its last `Purge` entry: an earlier one only takes a previous version of another file out of the purge queue.
+pub(super) fn purges(rows: &Rows) -> BTreeMap<InodeId, u64> {
+    let of = |wanted| rows.iter().filter(move |(table, ..)| *table == wanted);
+    let existing: BTreeSet<&[u8]> = of(Table::Inodes).map(|(_, key, _)| &key[..]).collect();
+    let purges = of(Table::Log).filter_map(|(_, _, value)| {
+        let LogEntry { sequence, body, .. } = decode("log entry", value).ok()?;
         match body {
-            LogBody::System(SystemOp::Purge { inode }) => Some(inode),
+            LogBody::System(SystemOp::Purge { inode }) => Some((inode, sequence)),
             _ => None,
         }
     });
-    purged.collect::<BTreeSet<InodeId>>().len()
+    purges.filter(|(inode, _)| !existing.contains(&inode.as_bytes()[..])).collect()
 }
 
 /// A number for a leaf that no other has.

@@ -455,7 +455,7 @@ impl Run {
             torn: self.group.torn,
             poisoned: self.group.poisoned,
             changes: self.changes,
-            purged: oracle::purged(&self.rows),
+            purged: oracle::purges(&self.rows).len(),
             faults: self.faults,
             restarts: self.group.restarts(),
             records: self.records.len(),
