@@ -9,7 +9,7 @@ WORKDIR /coffer
 COPY . .
 ENV COFFER_CACHE=/cache
 # Cache RocksDB: it dominates the build time and rarely changes.
-RUN --mount=type=cache,target=/cache scripts/setup build \
+RUN --mount=type=cache,target=/cache scripts/build/setup build \
  && RUSTFLAGS= cargo build --profile dist --locked -p coffer \
  && deploy/docker/make-image target/dist/coffer /image --root
 

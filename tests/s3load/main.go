@@ -1,5 +1,5 @@
 // Command s3load uploads objects to the bucket "bench", or downloads them again, and prints the rate and the median latency as
-// JSON. scripts/bench-stores runs it.
+// JSON. scripts/bench/stores runs it.
 package main
 
 import (

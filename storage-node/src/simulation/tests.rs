@@ -76,7 +76,7 @@ fn committed_chunks_stay_and_garbage_goes_whatever_happens() {
         }
     }
     for seed in &seeds {
-        println!("to play it again: COFFER_SEED={seed} scripts/soak 1 storage");
+        println!("to play it again: COFFER_SEED={seed} scripts/check/soak 1 storage");
     }
     println!("{} passed, {} failed", all.end - all.start - seeds.len() as u64, seeds.len());
     assert!(seeds.is_empty(), "run again with COFFER_SEED={}", seeds[0]);

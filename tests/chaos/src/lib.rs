@@ -43,9 +43,9 @@ pub fn coffer_binary() -> Result<PathBuf> {
     Ok(binary)
 }
 
-/// Records that a check cannot run on this machine. See `scripts/skip`.
+/// Records that a check cannot run on this machine. See `scripts/lib/skip`.
 pub fn skip(name: &str, reason: &str) -> Result<()> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/skip");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/lib/skip");
     ensure!(Command::new(script).args([name, reason]).status()?.success(), "cannot record a skip");
     Ok(())
 }
@@ -58,7 +58,7 @@ const SERVES: [&str; 3] = ["the member runs", "storage node serving", "gateway s
 pub enum Build {
     /// The one that was built with the tests.
     This,
-    /// The one of the commit in `tests/chaos/previous`, which `scripts/previous-build` builds.
+    /// The one of the commit in `tests/chaos/previous`, which `scripts/build/previous-build` builds.
     Previous,
     /// The same for `tests/chaos/unsigned`, a release whose members do not sign their answers.
     Unsigned,
@@ -82,7 +82,7 @@ impl Build {
         let binary = target.join("previous").join(commit).join("coffer");
         ensure!(
             binary.exists(),
-            "{} is missing: run `scripts/previous-build {commit}` first",
+            "{} is missing: run `scripts/build/previous-build {commit}` first",
             binary.display()
         );
         ensure!(binary.canonicalize()? != this, "{} links to this build", binary.display());

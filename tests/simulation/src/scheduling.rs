@@ -31,7 +31,7 @@ mod tests {
         assert_eq!(
             branches(1),
             branches(1),
-            "build with `--cfg tokio_unstable`: run scripts/setup"
+            "build with `--cfg tokio_unstable`: run scripts/build/setup"
         );
         assert_ne!(branches(1), branches(2));
     }

@@ -117,7 +117,7 @@ fn play_seeds(default: u64, script: impl Fn(u64) -> Script, soak: &str) -> (u64,
         tell(&files, &script, verdict);
     }
     for seed in &seeds {
-        println!("to play it again: COFFER_SEED={seed} scripts/soak 1 {soak}");
+        println!("to play it again: COFFER_SEED={seed} scripts/check/soak 1 {soak}");
     }
     let count = all.end - all.start;
     println!("{} passed, {} failed", count - seeds.len() as u64, seeds.len());

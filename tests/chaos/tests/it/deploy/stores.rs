@@ -1,4 +1,4 @@
-//! Whole stores of earlier releases, written by `scripts/make-store-fixture`, open in this one.
+//! Whole stores of earlier releases, written by `scripts/build/make-store-fixture`, open in this one.
 //!
 //! A store's addresses are signed, so it runs in its own network namespace, where its ports are always free. The
 //! clock of every process is set to shortly after the store was written, so certificates and the trash never expire.

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use super::stores::{Store, check_files};
 
-/// Whether an earlier build exists, or `scripts/previous-build` could build it.
+/// Whether an earlier build exists, or `scripts/build/previous-build` could build it.
 fn is_available(old: Build) -> bool {
     let commit = Command::new("git").args(["cat-file", "-e", old.commit().unwrap()]).output();
     old.binary().is_ok() || commit.is_ok_and(|output| output.status.success())

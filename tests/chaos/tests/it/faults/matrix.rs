@@ -262,7 +262,7 @@ fn other_damaged_files_are_refused_or_mended() {
     );
 }
 
-/// Goal: two faults at once, and as many runs as one likes (`scripts/soak-processes`). Method: `COFFER_RUNS` seeds from
+/// Goal: two faults at once, and as many runs as one likes (`scripts/check/soak-processes`). Method: `COFFER_RUNS` seeds from
 /// `COFFER_SEED` on, one run each; without them, three pairs. A seed that fails is told, and the rest goes on.
 #[test]
 fn pairs_of_faults_lose_nothing() {
@@ -281,7 +281,7 @@ fn pairs_of_faults_lose_nothing() {
         println!("seed {seed}: {steps:?}");
         if let Err(error) = play(&mut stage, *seed, &steps) {
             println!("FAILED: seed {seed}: {error:?}");
-            println!("again: COFFER_SEED={seed} scripts/soak-processes 1");
+            println!("again: COFFER_SEED={seed} scripts/check/soak-processes 1");
             failed.push(*seed);
             stage.clear().unwrap();
         }

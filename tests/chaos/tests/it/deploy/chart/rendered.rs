@@ -111,7 +111,7 @@ fn with_decimal_modes(text: &str) -> Result<String> {
     Ok(lines.join("\n"))
 }
 
-/// Helm, where scripts/test-chart finds it too.
+/// Helm, where scripts/check/test-chart finds it too.
 pub(crate) fn helm() -> Option<PathBuf> {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/tools");
     let go = env::var_os("GOPATH").map(PathBuf::from);

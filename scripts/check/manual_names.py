@@ -1,4 +1,4 @@
-"""Finds names in the Markdown pages that do not exist. Part of scripts/test-manual.
+"""Finds names in the Markdown pages that do not exist. Part of scripts/check/test-manual.
 
 Commands and flags are checked against the program. Configuration keys, metrics, chart values, make
 targets and other identifiers are checked against the sources, and paths and links against the files.
