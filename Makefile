@@ -1,40 +1,45 @@
-# The two commands are `make demo` and `make test`; both set up what is missing first.
+# Start with `make demo` and `make test`. They share one build, and every target installs what it needs.
 SHELL := bash
 .SHELLFLAGS := -euo pipefail -c
 .DEFAULT_GOAL := help
-# Setting RUSTFLAGS overrides the flags in .cargo/config.toml, which only the tests need.
-RELEASE_CARGO := RUSTFLAGS="$${RUSTFLAGS:-}" cargo
-.PHONY: help setup build dist image demo test soak soak-processes soak-churn check format console big bench clean
+.PHONY: help demo test test-extended build dist image setup check format console bench big soak soak-processes soak-churn clean
 
 help: ## Show this list
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## (.*)/  make \1\t\2/' | expand -t 24
 
-setup: ## Install what is missing: system packages, RocksDB, test tools
-	@scripts/build/setup
+# Building a test target gives the dependencies the features that they have in `make test`.
+demo: ## Upload a tree while servers are killed, download it and compare: target/debug/coffer
+	@scripts/build/setup demo
+	@scripts/lib/say "building coffer (the first build takes about 20 minutes on two cores)"
+	@scripts/build/cargo test --workspace --locked --test program --no-run
+	@scripts/demo/run target/debug/coffer
 
-build: ## Build the `coffer` binary: target/release/coffer
+test: ## Run the linters and the quick tests; FILTER=NAME runs only the matching tests
+	@scripts/build/setup test
+	@scripts/check/run quick
+
+test-extended: ## Run the remaining checks: faults, deployments, the browser, clients and the manual
+	@scripts/build/setup extended
+	@scripts/check/run extended
+
+build: ## Build the optimised program: target/release/coffer
 	@scripts/build/setup build
-	@scripts/lib/say "building coffer (the first build takes 20 to 45 minutes on two cores)"
-	@$(RELEASE_CARGO) build --release --locked -p coffer
+	@scripts/lib/say "building the optimised program (the first build takes about 30 minutes on two cores)"
+	@cargo build --release --locked
 
-dist: ## Build it as it is published, optimised as a whole: target/dist/coffer
+dist: ## Build it with link-time optimisation, as it is published: target/dist/coffer
 	@scripts/build/setup build
 	@scripts/lib/say "building coffer for publishing, which takes longer than \`make build\`"
-	@$(RELEASE_CARGO) build --profile dist --locked -p coffer
+	@cargo build --profile dist --locked
 
-image: dist ## Pack the program into a container image, target/image/coffer.tar, without pulling anything
+image: dist ## Pack the program into a container image without pulling anything: target/image/coffer.tar
 	@deploy/docker/make-image target/dist/coffer target/image/coffer.tar
 
-demo: build ## Run the main job on real input: a cluster, a real tree, faults, every byte compared
-	@scripts/demo/run target/release/coffer
+setup: ## Install the system packages, RocksDB and test tools of all targets
+	@scripts/build/setup extended
 
-test: setup ## Format, lints, dependency rules, all tests
-	@scripts/check/run
-
-soak: setup ## Play SEEDS=1000 seeds of each simulation, or as many as you like
-	@scripts/check/soak $(SEEDS)
-
-check: setup ## Format and lints only
+check: ## Check formatting and lints only
+	@scripts/build/setup build
 	@cargo fmt --all --check
 	@cargo clippy --workspace --all-targets --locked -- -D warnings
 
@@ -44,19 +49,25 @@ format: ## Format the code
 console: ## Rebuild the web console's embedded files from crates/console/web (needs Node)
 	@scripts/build/web build
 
-big: build ## An 8 GiB file through a cluster, with every process's memory watched
-	@scripts/bench/big target/release/coffer 8
-
-bench: dist ## Measure a cluster on this machine, beside what the machine could do at best: target/bench/latest.json
+bench: dist ## Benchmark a cluster beside this machine's ceilings: target/bench/latest.json
 	@scripts/lib/say "measuring: five runs, each on a fresh cluster of seven processes, under ten minutes"
 	@mkdir -p target/bench
 	@target/dist/coffer bench --dir target/bench --out target/bench/latest.json
 
-soak-processes: setup ## Random faults on clusters of real processes: make soak-processes RUNS=200
-	@scripts/check/soak-processes $(or $(RUNS),20)
+big: build ## Upload and download an 8 GiB file, and check the peak memory of every process
+	@scripts/bench/big target/release/coffer 8
 
-soak-churn: setup ## Churn of creates, changes and deletes for MINUTES: nothing may grow but the log of ops
-	@scripts/check/soak-churn $(or $(MINUTES),30)
+soak: ## Run more seeds of the simulations: make soak SEEDS=1000
+	@scripts/build/setup test
+	@scripts/check/soak $(SEEDS)
 
-clean: ## Remove what was built (not the RocksDB cache)
+soak-processes: ## Inject random faults into real processes: make soak-processes RUNS=200
+	@scripts/build/setup test
+	@scripts/check/soak-processes $(RUNS)
+
+soak-churn: ## Check that only the operation log grows under churn: make soak-churn MINUTES=30
+	@scripts/build/setup test
+	@scripts/check/soak-churn $(MINUTES)
+
+clean: ## Remove the build output, but not the RocksDB cache
 	@cargo clean

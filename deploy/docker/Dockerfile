@@ -3,14 +3,14 @@
 ARG RUST=1.95-bookworm
 FROM docker.io/library/rust:${RUST} AS build
 RUN apt-get update \
- && apt-get install -y --no-install-recommends g++ libclang-dev python3 python3-venv util-linux \
+ && apt-get install -y --no-install-recommends g++ libclang-dev patch python3 util-linux \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /coffer
 COPY . .
 ENV COFFER_CACHE=/cache
 # Cache RocksDB: it dominates the build time and rarely changes.
 RUN --mount=type=cache,target=/cache scripts/build/setup build \
- && RUSTFLAGS= cargo build --profile dist --locked -p coffer \
+ && cargo build --profile dist --locked \
  && deploy/docker/make-image target/dist/coffer /image --root
 
 FROM scratch

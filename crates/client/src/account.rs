@@ -45,6 +45,7 @@ use crate::transport::pinning::{Endpoint, Pinned};
 use crate::transport::{ChunkRoute, Credentials, Reach, Transport};
 use crate::types::clock::{LogClock, now_ns};
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 mod pins;
 mod renewal;
@@ -115,11 +116,13 @@ pub fn check_recovery_code(code: &str) -> Result<(), ClientError> {
 
 impl Engine {
     /// Meets the cluster behind `endpoint`, or meets it again.
+    #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: StateDir) -> Result<Self, ClientError> {
         Self::connect_by(endpoint, state_dir, ChunkRoute::Auto).await
     }
 
     /// As [`Self::connect`], with chunks by `route`.
+    #[boxed]
     pub async fn connect_by(
         endpoint: &Endpoint,
         state_dir: StateDir,
@@ -149,16 +152,19 @@ impl Engine {
     }
 
     /// The state of the cluster.
+    #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         self.transport.get_status().await.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Which storage nodes are within reach of this machine; none where it is not known.
+    #[boxed]
     pub async fn reach(&self) -> Option<Reach> {
         self.transport.reach().await
     }
 
     /// The version of the software that answers there.
+    #[boxed]
     pub async fn server_version(&self) -> Result<String, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.pinned.descriptor()?.number };
         let answer = self.transport.get_descriptor(request).await;
@@ -166,6 +172,7 @@ impl Engine {
     }
 
     /// Whether the servers say that a user's keys are in local custody. False for a name that is not registered.
+    #[boxed]
     pub async fn has_local_custody(&self, name: &UserName) -> Result<bool, ClientError> {
         match has_local_custody(&*self.transport, name).await {
             Err(ClientError::NotFound { .. } | ClientError::UnknownUser { .. }) => Ok(false),
@@ -174,6 +181,7 @@ impl Engine {
     }
 
     /// Makes a new user with a home. Nobody is logged in by it.
+    #[boxed]
     pub async fn register(
         &self,
         name: &UserName,
@@ -185,6 +193,7 @@ impl Engine {
     }
 
     /// Makes a new user in gateway custody, and begins a session.
+    #[boxed]
     pub async fn register_in_custody(
         &self,
         name: &UserName,
@@ -224,6 +233,7 @@ impl Engine {
     }
 
     /// Logs in, and opens a session of twelve hours. The state is for [`crate::SessionFile::save`].
+    #[boxed]
     pub async fn login(
         &self,
         name: &UserName,
@@ -235,6 +245,7 @@ impl Engine {
     }
 
     /// Whether a user has this password. No session is opened.
+    #[boxed]
     pub async fn is_password(&self, name: &UserName, password: &str) -> Result<bool, ClientError> {
         match self.account(name, password).await {
             Ok(_) => Ok(true),
@@ -244,12 +255,14 @@ impl Engine {
     }
 
     /// Opens the identity key, which signs purges and retention rules. No session is opened.
+    #[boxed]
     pub async fn unlock(&self, name: &UserName, password: &str) -> Result<Unlocked, ClientError> {
         Ok(Unlocked(self.account(name, password).await?.opened.keyring.identity))
     }
 
     /// Logs in a user in gateway custody. Whoever keeps the keys elsewhere is refused, and only after the
     /// password proved right: nobody else learns of a name where its keys are.
+    #[boxed]
     pub async fn login_in_custody(
         &self,
         name: &UserName,
@@ -263,6 +276,7 @@ impl Engine {
     }
 
     /// Takes up the session of a bearer token, from what the cluster keeps of it.
+    #[boxed]
     pub async fn take_up(&self, token: &BearerToken) -> Result<Session, ClientError> {
         let hash = token.session().as_hash().as_bytes().to_vec();
         let request = pb::GetSealedSessionRequest { certificate_hash: hash.into() };
@@ -300,6 +314,7 @@ impl Engine {
 
     /// Gives the user another password. The recovery code stays good, and the old password opens nothing that is stored from now
     /// on.
+    #[boxed]
     pub async fn change_password(
         &self,
         name: &UserName,
@@ -320,6 +335,7 @@ impl Engine {
 
     /// Gives a user who has the recovery code another password, and another recovery code, which is to be
     /// shown once. The old ones open nothing that is stored from now on.
+    #[boxed]
     pub async fn recover(
         &self,
         name: &UserName,
@@ -331,6 +347,7 @@ impl Engine {
     }
 
     /// The same on the user's machine or at a gateway, which never opens the keys of a user in local custody.
+    #[boxed]
     pub async fn recover_at(
         &self,
         host: Custody,
@@ -368,6 +385,7 @@ impl Engine {
     }
 
     /// Gives a user who knows the password another recovery code, which is to be shown once. The old one opens nothing any more.
+    #[boxed]
     pub async fn change_recovery_code(
         &self,
         name: &UserName,

@@ -26,6 +26,7 @@ use crate::transport::pinning::{Endpoint, Pinned, later};
 use crate::transport::{GatewayTransport, Transport};
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A cluster, as an administrator sees it.
 pub struct Administration {
@@ -56,6 +57,7 @@ pub struct Affected {
 
 impl Administration {
     /// Meets the cluster behind `endpoint`, as [`Pinned::meet`] does.
+    #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
         let pinned = Pinned::meet(endpoint, state_dir).await?;
         Ok(Self {
@@ -87,11 +89,13 @@ impl Administration {
     }
 
     /// The state of the cluster.
+    #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         self.transport.get_status().await.map_err(|status| ClientError::of_status(&status))
     }
 
     /// The layouts, checked.
+    #[boxed]
     pub async fn layouts(&self) -> Result<Layouts, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
         let answer = self.transport.get_descriptor(request).await;
@@ -106,6 +110,7 @@ impl Administration {
     }
 
     /// Users and groups after a name, in order, with what their homes use; none behind the last one. By the word of a server.
+    #[boxed]
     pub async fn users(
         &self,
         after: &str,
@@ -135,6 +140,7 @@ impl Administration {
     }
 
     /// Proposes the next order; `user` says whose home it names.
+    #[boxed]
     pub async fn propose_order(
         &self,
         what: Decision,
@@ -146,6 +152,7 @@ impl Administration {
 
     /// Compares a proposal with what the cluster has now. That a user's home is the one an order names is
     /// by the word of the server, as with [`Self::home_of`].
+    #[boxed]
     pub async fn review(&self, proposal: &Proposal) -> Result<Review, ClientError> {
         let review = proposal.review(self.present().await?.borrowed())?;
         self.check_user(&review).await?;
@@ -153,6 +160,7 @@ impl Administration {
     }
 
     /// Adds a signature to a proposal, and says what it comes to with it.
+    #[boxed]
     pub async fn sign(
         &self,
         proposal: &mut Proposal,
@@ -164,6 +172,7 @@ impl Administration {
     }
 
     /// Has a proposal carried out that enough administrators have signed. If it suspends a user, returns who is affected.
+    #[boxed]
     pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
         let signed = proposal.enough(self.present().await?.borrowed())?;
         let refused = |status| ClientError::of_status(&status);
@@ -237,17 +246,20 @@ impl Administration {
     }
 
     /// The root of a user's home, by the word of the server; it only says whom an order is about.
+    #[boxed]
     pub async fn home_of(&self, name: &UserName) -> Result<InodeId, ClientError> {
         usage::home_of(&self.transport, name).await
     }
 
     /// The id of a user, by the word of the server as well.
+    #[boxed]
     pub async fn principal_of(&self, name: &UserName) -> Result<PrincipalId, ClientError> {
         usage::principal_of(&self.transport, name).await
     }
 
     /// Whether these administrators have signed all layouts by which nodes hold chunks. They have to, for
     /// that is how everybody checks them.
+    #[boxed]
     pub async fn layouts_are_signed_by(
         &self,
         administrators: &[PublicKey],

@@ -25,6 +25,7 @@ use crate::session::state::SessionState;
 use crate::transport::{ChunkRoute, Reach, Ways};
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A logged-in user. Clones share everything.
 #[derive(Clone)]
@@ -66,6 +67,7 @@ impl Session {
     }
 
     /// Fails if the cluster rejects the login.
+    #[boxed]
     pub async fn check_login(&self) -> Result<(), ClientError> {
         let home = self.metadata.own_home();
         self.metadata.attrs_of(home.inode, &home.vault).await.map(drop)
@@ -77,12 +79,14 @@ impl Session {
     }
 
     /// The state of the cluster.
+    #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         let status = self.connection().transport.get_status().await;
         status.map_err(|status| ClientError::of_status(&status))
     }
 
     /// Which storage nodes are within reach of this machine; none where it is not known.
+    #[boxed]
     pub async fn reach(&self) -> Option<Reach> {
         self.connection().transport.reach().await
     }
@@ -101,6 +105,7 @@ impl Session {
 
     /// Waits, not for long, for third copies of chunks that are still on their way. What is left then, storage
     /// nodes fetch from each other.
+    #[boxed]
     pub async fn settle(&self) {
         self.connection().transport.settle().await;
     }
@@ -111,6 +116,7 @@ impl Session {
     }
 
     /// Whether this machine can remember what it sees of the cluster. Who works on without that finds a rollback only by chance.
+    #[boxed]
     pub async fn can_save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || connection.seen.can_save())
@@ -120,6 +126,7 @@ impl Session {
 
     /// Writes down what was seen of the cluster. Operations do this themselves every few seconds; a
     /// command does it once more at its end.
+    #[boxed]
     pub async fn save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {
@@ -132,6 +139,7 @@ impl Session {
     }
 
     /// Adopts what other processes on this machine have seen of the cluster, so that this one accepts nothing older.
+    #[boxed]
     pub async fn load_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
         tokio::task::spawn_blocking(move || {

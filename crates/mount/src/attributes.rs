@@ -194,7 +194,7 @@ impl Vfs {
         draft.check_writable()?;
         if let Some(length) = length {
             self.check_room(draft).await?;
-            Box::pin(draft.set_length(length)).await?;
+            draft.set_length(length).await?;
         }
         draft.change_attributes(change)?;
         file.mark_written();

@@ -22,7 +22,7 @@ impl Vfs {
         self.check_reachable()?;
         // The kernel may still know a removed inode under another spelling of its name.
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
-        let lookup = Box::pin(self.session_of(inode).lookup(&path, to_read)).await?;
+        let lookup = self.session_of(inode).lookup(&path, to_read).await?;
         let (known, is_root) = (inode.info(), inode.state().link.is_none());
         // A directory that only leads to shares can become a share.
         let is_any = is_root && known.id.is_none();
@@ -100,7 +100,7 @@ impl Vfs {
                 file.commit().await?;
                 (file.is_queued, file.written) = (false, None);
             }
-            Box::pin(file.draft()?.set_length(0)).await?;
+            file.draft()?.set_length(0).await?;
         }
         (file.handles, file.writers) = (file.handles + 1, file.writers + u32::from(writes));
         let is_cached = std::mem::replace(&mut inode.state().cached_tag, current.version_tag)

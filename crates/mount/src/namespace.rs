@@ -157,7 +157,7 @@ impl Vfs {
         let exclusive = !matches!(new, NewFile::Open { exclusive: false });
         let mut draft = self.session.create_draft(vacancy, kind, exclusive, &self.budget)?;
         if let NewFile::Symlink(target) = new {
-            Box::pin(draft.write(0, target)).await?;
+            draft.write(0, target).await?;
         }
         let (owner, _) = self.new_owner(&parent, caller);
         draft.change_attributes(AttrChange {
@@ -170,11 +170,7 @@ impl Vfs {
         // Programs use exclusive names as locks. Other machines are not expected in a directory that `--write-back` has just created.
         let is_open = matches!(new, NewFile::Open { .. });
         if exclusive && self.own_directories.get(&parent.number).is_none() {
-            if is_open {
-                Box::pin(draft.reserve()).await?
-            } else {
-                Box::pin(draft.commit()).await?
-            }
+            if is_open { draft.reserve().await? } else { draft.commit().await? }
         }
 
         let inode = self.inodes.child((&parent, name), draft.info(), Instant::now(), true);

@@ -157,7 +157,7 @@ impl FileGuard<'_> {
             return Ok(());
         };
         self.was_dirty = true;
-        let result = Box::pin(draft.commit()).await;
+        let result = draft.commit().await;
         if draft.is_dirty() {
             return result;
         }

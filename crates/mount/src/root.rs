@@ -42,7 +42,7 @@ impl Vfs {
     pub(crate) async fn follow_root(&self) -> bool {
         let Some(anchor) = &self.root.anchor else { return false };
         let old = self.root.path();
-        match Box::pin(self.session.find_anchor(anchor)).await {
+        match self.session.find_anchor(anchor).await {
             Ok(Some(new)) if new != old => {
                 self.notify(format!("the mounted directory {old} was moved to {new}"));
                 *lock(&self.root.path) = new;

@@ -163,7 +163,7 @@ impl Vfs {
             return Err(Errno::EEXIST.into());
         }
         if target.as_ref().is_none_or(|target| target.number != source.number)
-            && let Some(risk) = Box::pin(self.session.move_risk(&old, &new)).await?
+            && let Some(risk) = self.session.move_risk(&old, &new).await?
         {
             return Err(Error::Access(risk));
         }

@@ -153,7 +153,7 @@ impl Vfs {
             self.notify(error.to_string());
         }
         if let Some(suspicion) = Suspicion::of(error) {
-            Box::pin(self.session.report(suspicion)).await;
+            self.session.report(suspicion).await;
         }
         errno
     }

@@ -9,7 +9,9 @@ use coffer_simulation::{is_asked, seeds};
 use super::nodes::Files;
 use super::play::{Length, Script, Verdict, play};
 
-/// The default number of seeds, which includes one long run.
+/// Seeds of `make test`.
+const QUICK_SEEDS: u64 = 5;
+/// Seeds of `make test-extended`, which include one long run.
 const SEEDS: u64 = LONG_EVERY;
 /// One seed in so many is a long run.
 const LONG_EVERY: u64 = 50;
@@ -51,9 +53,9 @@ fn shrink(files: &Arc<Files>, script: &Script, verdict: Verdict) -> (Script, Ver
 /// node keeps what nothing needs there.
 /// Method: for each seed, users store, commit and delete files while faults come and go.
 #[test]
-fn committed_chunks_stay_and_garbage_goes_whatever_happens() {
+fn random_faults_lose_no_chunk() {
     let files = Arc::new(Files::founded());
-    let all = seeds(SEEDS);
+    let all = seeds(QUICK_SEEDS, SEEDS);
     let (mut failed, is_watched) = (Vec::new(), is_asked());
     for seed in all.clone() {
         let script = script(seed);
@@ -85,9 +87,10 @@ fn committed_chunks_stay_and_garbage_goes_whatever_happens() {
 /// Goal: a seed repeats its run. Method: seeds are played twice; all messages with their times, the faults, and
 /// what is there in the end are the same.
 #[test]
-fn a_seed_of_storage_nodes_repeats_its_run() {
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
+fn a_seed_repeats_its_run() {
     let files = Arc::new(Files::founded());
-    for seed in seeds(REPEATED_SEEDS) {
+    for seed in seeds(REPEATED_SEEDS, REPEATED_SEEDS) {
         let script = script(seed);
         let (one, other) = (play(&files, &script), play(&files, &script));
         assert_eq!(one.trace, other.trace, "COFFER_SEED={seed} went two ways: {one:?} {other:?}");

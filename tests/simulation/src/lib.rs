@@ -28,8 +28,10 @@ pub fn is_asked() -> bool {
     number("SEEDS").is_some() || number("COFFER_SEED").is_some()
 }
 
-/// The seeds to play: `COFFER_SEED` names the first, `SEEDS` says how many.
-pub fn seeds(otherwise: u64) -> Range<u64> {
+/// The seeds to run. `COFFER_SEED` is the first and `SEEDS` their number, which otherwise depends on the test tier.
+pub fn seeds(quick: u64, extended: u64) -> Range<u64> {
+    let is_extended = std::env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "extended");
+    let otherwise = if is_extended { extended } else { quick };
     let first = number("COFFER_SEED");
     let count = number("SEEDS").unwrap_or(if first.is_some() { 1 } else { otherwise });
     let first = first.unwrap_or(1);

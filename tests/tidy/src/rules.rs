@@ -70,7 +70,14 @@ fn debug_assertions_are_enabled_where_they_are_used() {
         let mut manifests = path.ancestors().map(|dir| dir.join("Cargo.toml"));
         let manifest = read(manifests.find(|it| root().join(it).exists()).unwrap());
         let package = manifest.split('"').nth(1).unwrap();
-        let setting = format!("[profile.dev.package.{package}]\ndebug-assertions = true\n");
-        assert!(profiles.contains(&setting), "{} needs in Cargo.toml:\n{setting}", path.display());
+        let is_enabled = profiles.lines().any(|line| {
+            line.split(['.', ' ']).next() == Some(package)
+                && line.contains("debug-assertions = true")
+        });
+        assert!(
+            is_enabled,
+            "{} needs debug assertions for {package} in Cargo.toml",
+            path.display()
+        );
     }
 }

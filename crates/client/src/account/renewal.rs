@@ -18,6 +18,7 @@ use crate::metadata::commit::PlannedOp;
 use crate::metadata::verify::Need;
 use crate::session::state::SessionState;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// New keys of a user, with the home under a new root key.
 pub(crate) struct NewKeys {
@@ -83,6 +84,7 @@ impl NewKeys {
 impl Engine {
     /// Gives a user another password, another identity and other keys, all at once, and ends all sessions. What was shared stays
     /// shared: a chain of signatures leads others to the new keys. The recovery code is another one too, and to be shown once.
+    #[boxed]
     pub async fn renew_user(
         &self,
         name: &UserName,

@@ -14,6 +14,7 @@ use crate::metadata::commit::PlannedOp;
 use crate::session::Session;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// What begins and ends sessions in the audit log.
 const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
@@ -56,6 +57,7 @@ struct Opened {
 impl Session {
     /// The user's open sessions, oldest first. The order is that of the audit log, because the start time in a certificate
     /// is only the client's estimate.
+    #[boxed]
     pub async fn open_sessions(&self) -> Result<Vec<SessionInfo>, ClientError> {
         let mut opened = self.opened_lately().await?;
         let this = self.connection().login().credentials.certificate();
@@ -90,6 +92,7 @@ impl Session {
     }
 
     /// Ends a session, so that its key counts no more.
+    #[boxed]
     pub async fn end_session(&self, session: &SessionInfo) -> Result<(), ClientError> {
         self.close_session(session.certificate.clone()).await
     }
@@ -143,6 +146,7 @@ impl Session {
 
     /// Ends the session in the log, so that its key counts no more. The caller wipes the session file,
     /// whatever this comes to.
+    #[boxed]
     pub async fn close(&self) -> Result<(), ClientError> {
         self.close_session(self.connection().login().certificate.clone()).await
     }

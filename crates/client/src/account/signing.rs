@@ -15,6 +15,7 @@ use crate::metadata::commit::{OpOutcome, PlannedOp, Signing, submit};
 use crate::metadata::verify::{CosignedCheckpoint, Members, Need};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 impl Engine {
     /// Rejects unsigned answers, even if neither this machine nor the user's keyring knows that the cluster signs.
@@ -31,6 +32,7 @@ impl Engine {
     }
 
     /// The current checkpoint, with a consistency proof from the log size `since`.
+    #[boxed]
     pub async fn checkpoint(&self, since: u64) -> Result<CosignedCheckpoint, ClientError> {
         self.members(None)?.checkpoint(since).await
     }

@@ -14,9 +14,11 @@ use crate::session::Session;
 use crate::transport::Transport;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 impl Session {
     /// A page of the findings about this user and their files.
+    #[boxed]
     pub async fn findings(
         &self,
         request: pb::ListFindingsRequest,
@@ -31,6 +33,7 @@ impl Session {
     }
 
     /// Fills in the paths of the findings' files, as far as the user can see them.
+    #[boxed]
     pub async fn add_paths(&self, findings: &mut [pb::Finding]) -> Result<(), ClientError> {
         let inodes = |finding: &pb::Finding| -> Vec<InodeId> {
             finding.inodes.iter().filter_map(|id| InodeId::try_from(id.as_ref()).ok()).collect()
@@ -47,6 +50,7 @@ impl Session {
     }
 
     /// Makes a file a decoy.
+    #[boxed]
     pub async fn watch_file(&self, path: &RemotePath) -> Result<(), ClientError> {
         let stat = self.stat(path).await?;
         let inode = stat.inode.filter(|_| stat.kind == Kind::File);
@@ -71,6 +75,7 @@ impl Session {
 
 impl Administration {
     /// A page of all findings.
+    #[boxed]
     pub async fn findings(
         &self,
         administrator: &dyn Signer,
@@ -82,6 +87,7 @@ impl Administration {
     }
 
     /// Marks a finding, and further ones like it, as expected until a time; 0 ends that.
+    #[boxed]
     pub async fn expect_finding(
         &self,
         administrator: &dyn Signer,
@@ -97,6 +103,7 @@ impl Administration {
     }
 
     /// All decoys.
+    #[boxed]
     pub async fn watched_files(
         &self,
         administrator: &dyn Signer,
@@ -108,6 +115,7 @@ impl Administration {
     }
 
     /// Makes a decoy an ordinary file again.
+    #[boxed]
     pub async fn unwatch_file(
         &self,
         administrator: &dyn Signer,

@@ -22,6 +22,7 @@ use crate::session::Session;
 use crate::transport::Transport;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Lines of one page.
 const PAGE_SIZE: u32 = 1000;
@@ -152,6 +153,7 @@ pub struct AuditEvents<'a> {
 impl Session {
     /// Lines of the audit log that the user may see: their own, those about their name, and something of what others did in their
     /// home.
+    #[boxed]
     pub async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>, ClientError> {
         let connection = self.connection();
         AuditEvents::begin(&*connection.transport, Asks::User(connection), query).await
@@ -160,6 +162,7 @@ impl Session {
 
 impl Administration {
     /// All lines of the audit log that are asked for. Users see that somebody looked at theirs.
+    #[boxed]
     pub async fn audit_events<'a>(
         &'a self,
         administrator: &'a (dyn Signer + Sync),
@@ -247,6 +250,7 @@ impl<'a> AuditEvents<'a> {
     }
 
     /// The next line; none where there are no more.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<AuditEvent>, ClientError> {
         loop {
             for at in 0..self.members.len() {

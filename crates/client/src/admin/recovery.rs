@@ -15,6 +15,7 @@ use crate::local::timeline;
 use crate::session::Session;
 use crate::transport::pinning::known_clusters;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The latest recovery, and what this machine has lost in any.
 #[derive(Clone, Debug)]
@@ -56,6 +57,7 @@ impl Session {
     }
 
     /// What this machine has lost; none if the cluster was never recovered.
+    #[boxed]
     pub async fn losses(&self) -> Result<Option<Losses>, ClientError> {
         let connection = self.connection();
         let recoveries = connection.descriptors().recoveries();
@@ -105,6 +107,7 @@ impl Session {
 
 impl Administration {
     /// Gives a restored member the descriptors after `known_number` that this machine knows, and adopts later ones from it.
+    #[boxed]
     pub async fn exchange_descriptors(&mut self, known_number: u64) -> Result<(), ClientError> {
         // Pins are kept per address, and a rebuilt cluster may have new ones.
         let pins =

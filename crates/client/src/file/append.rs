@@ -23,6 +23,7 @@ use crate::file::reader::Content;
 use crate::metadata::commit::SLOT_CHANGE_BYTES;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 use crate::file::input::Source;
 use crate::file::lease::{Promise, due};
@@ -62,6 +63,7 @@ impl Incoming {
 impl Session {
     /// Writes all that a reader gives at an offset of a file, or at its end where there is none. `name` is what the
     /// reader is called in messages.
+    #[boxed]
     pub async fn write_from(
         &self,
         reader: Box<dyn Read + Send>,
@@ -74,6 +76,7 @@ impl Session {
     }
 
     /// As [`Self::write_from`], with the content of a local file.
+    #[boxed]
     pub async fn write_from_file(
         &self,
         local: &Path,

@@ -21,6 +21,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions};
 use crate::types::progress::{Progress, Silent};
+use crate::util::boxed;
 
 /// Names that are listed at a time. The small files among them are copied together.
 const PAGE: u32 = 64;
@@ -77,6 +78,7 @@ struct Pending {
 impl Session {
     /// Copies a file or symlink, or with `recursive` a directory and everything in it, to the name `to`. Modes and times are
     /// kept. If the user cannot open a part of the source, the rest is copied and the result is [`ClientError::Denied`].
+    #[boxed]
     pub async fn copy(
         &self,
         from: &RemotePath,
@@ -88,6 +90,7 @@ impl Session {
     }
 
     /// As [`Self::copy`], only if both names are as they were seen.
+    #[boxed]
     pub async fn copy_if(
         &self,
         from: &RemotePath,
@@ -102,6 +105,7 @@ impl Session {
 
     /// As [`Self::copy`], and returns the effects, which also list what was skipped. A new copy of a restricted item is
     /// restricted to the user, if the user is an admin at the destination.
+    #[boxed]
     pub async fn copy_with(
         &self,
         from: &RemotePath,

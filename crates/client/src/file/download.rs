@@ -26,12 +26,14 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
+use crate::util::boxed;
 
 /// Permission bits of a local file where the remote one has no attributes to say them.
 const FILE_MODE: u32 = 0o600;
 
 impl Session {
     /// Reads a file, or an older version of it, front to back.
+    #[boxed]
     pub async fn open(
         &self,
         path: &RemotePath,
@@ -44,6 +46,7 @@ impl Session {
     }
 
     /// Reads the bytes `from..to` of a file, or of an older version of it, as far as there are any.
+    #[boxed]
     pub async fn open_range(
         &self,
         path: &RemotePath,
@@ -57,6 +60,7 @@ impl Session {
 
     /// Reads up to `count` bytes at `offset`; fewer at the end of the file. For ranges that fit into
     /// memory.
+    #[boxed]
     pub async fn read_range(
         &self,
         path: &RemotePath,
@@ -74,6 +78,7 @@ impl Session {
     }
 
     /// Gets a file. It is written beside `local` and takes the name when it is whole.
+    #[boxed]
     pub async fn get_file(
         &self,
         path: &RemotePath,

@@ -34,6 +34,7 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::{PutOptions, WriteOptions};
 use crate::types::progress::{Report, Silent, Tally};
+use crate::util::boxed;
 
 /// Slots that are read, sealed and stored at a time.
 const SLOTS_IN_FLIGHT: usize = 64;
@@ -119,6 +120,7 @@ impl Plan<'_> {
 
 impl Session {
     /// Writes bytes at an offset of a file; it grows where they go beyond its end.
+    #[boxed]
     pub async fn overwrite_range(
         &self,
         path: &RemotePath,
@@ -130,6 +132,7 @@ impl Session {
     }
 
     /// Writes bytes at the end of a file, wherever that is when they arrive.
+    #[boxed]
     pub async fn append(
         &self,
         path: &RemotePath,
@@ -140,6 +143,7 @@ impl Session {
     }
 
     /// Gives a file another length; what is added is zeros.
+    #[boxed]
     pub async fn truncate(
         &self,
         path: &RemotePath,
@@ -150,6 +154,7 @@ impl Session {
     }
 
     /// Brings an older version back, as a new one with the same content.
+    #[boxed]
     pub async fn restore_version(
         &self,
         path: &RemotePath,
@@ -161,6 +166,7 @@ impl Session {
     }
 
     /// Makes a symbolic link that points at `target`, whatever that is.
+    #[boxed]
     pub async fn symlink(&self, path: &RemotePath, target: &[u8]) -> Result<(), ClientError> {
         let source = Source::Memory(target.into());
         let options =
@@ -170,12 +176,14 @@ impl Session {
     }
 
     /// Sets the permission bits of a file or directory.
+    #[boxed]
     pub async fn set_mode(&self, path: &RemotePath, mode: u32) -> Result<(), ClientError> {
         self.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
     }
 
     /// Sets the time of the last change. Of a file it is part of its version, so it makes a new one
     /// with the same content.
+    #[boxed]
     pub async fn set_mtime(&self, path: &RemotePath, mtime_ns: i64) -> Result<(), ClientError> {
         if !matches!(self.place(path, attrs_and_head()).await?, Place::Name(located)
             if located.found.as_ref().is_some_and(|found| found.kind() == Kind::File))
@@ -366,6 +374,7 @@ impl Session {
     }
 
     /// Makes what was prepared the next version.
+    #[boxed]
     pub(crate) async fn commit(
         &self,
         found: &Found,

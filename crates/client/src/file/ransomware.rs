@@ -6,6 +6,7 @@ use coffer_proto::v1 as pb;
 use crate::history::past::Moment;
 use crate::session::Session;
 use crate::session::bursts::RansomwareWarning;
+use crate::util::boxed;
 
 /// Only the start of a file is examined.
 const SAMPLE_BYTES: usize = 4096;
@@ -60,6 +61,7 @@ pub(crate) fn looks_encrypted(content: &[u8]) -> bool {
 
 impl Session {
     /// Finishes the check of this session's recent changes, and says how to undo them if they look like ransomware.
+    #[boxed]
     pub async fn ransomware_warning(&self) -> Option<RansomwareWarning> {
         self.check_for_ransomware(true).await;
         self.bursts().warning()

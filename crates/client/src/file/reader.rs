@@ -28,6 +28,7 @@ use crate::namespace::resolve::SMALL_FILE_SLOTS;
 use crate::session::Session;
 use crate::session::reports::Suspicion;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Slots of one file under way at a time; their bytes are bounded by the session's budget.
 pub(crate) const SLOTS_AHEAD: usize = 64;
@@ -571,6 +572,7 @@ impl FileReader {
 
     /// The next piece, of at most one slot; none at the end. After an error there is nothing more to
     /// be had.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Plaintext>, ClientError> {
         if self.at >= self.to {
             if let Some(path) = self.download_of.take() {

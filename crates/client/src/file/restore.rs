@@ -24,6 +24,7 @@ use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::Silent;
 use crate::types::stat::{How, Stat};
+use crate::util::boxed;
 
 /// A file or directory that was restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +53,7 @@ struct Item {
 
 impl Session {
     /// As [`Self::restore`], only in the place of what was seen there; an empty name: of nothing.
+    #[boxed]
     pub async fn restore_if(
         &self,
         path: &RemotePath,
@@ -79,6 +81,7 @@ impl Session {
     }
 
     /// The effects that [`Self::restore_if`] would have. Nothing is changed.
+    #[boxed]
     pub async fn preview_restore(
         &self,
         path: &RemotePath,
@@ -95,6 +98,7 @@ impl Session {
     }
 
     /// Brings back what a path has held, there or under another path. What is in its place goes to the trash.
+    #[boxed]
     pub async fn restore(
         &self,
         path: &RemotePath,
@@ -105,6 +109,7 @@ impl Session {
     }
 
     /// Restores what was removed under a name, also from a directory that was removed or replaced since.
+    #[boxed]
     pub async fn undelete(&self, path: &RemotePath) -> Result<Vec<AccessEffect>, ClientError> {
         if !self.keeps_history().await? {
             return names::undelete(self, path).await.map(|()| Vec::new());

@@ -45,6 +45,7 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::{Note, Progress, Report, Silent, Tally};
+use crate::util::boxed;
 
 use crate::chunk::peers::FILE_BYTES_MIN;
 use crate::file::input::{PieceStream, Source};
@@ -127,6 +128,7 @@ pub(crate) struct Committed {
 impl Session {
     /// Puts a local file, and takes up an earlier attempt that was interrupted. Its content is read
     /// once; a file that is written to meanwhile is put as it was read.
+    #[boxed]
     pub async fn put_file(
         &self,
         local: &Path,
@@ -177,6 +179,7 @@ impl Session {
     }
 
     /// Puts what a reader gives. `name` is what it is called in messages.
+    #[boxed]
     pub async fn put(
         &self,
         reader: Box<dyn Read + Send>,
@@ -192,6 +195,7 @@ impl Session {
 
     /// Puts bytes that are there already. With a write id the same put is made once: again, it is
     /// answered with the version it made, as long as that is the current one.
+    #[boxed]
     pub async fn put_bytes(
         &self,
         bytes: &[u8],
@@ -205,6 +209,7 @@ impl Session {
 
     /// Puts pieces as they come. The file is there once the stream has ended well; if it fails, nothing
     /// has happened.
+    #[boxed]
     pub async fn put_pieces(
         &self,
         pieces: PieceStream,

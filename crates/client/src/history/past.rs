@@ -5,6 +5,7 @@ use coffer_model::time::LogTime;
 
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A moment that can be read, by its time or as the cluster counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,6 +19,7 @@ pub enum Moment {
 impl Session {
     /// The same session as it would have been at another moment: whatever it reads was there then. Nothing can be
     /// changed through it.
+    #[boxed]
     pub async fn as_of(&self, moment: Moment) -> Result<Session, ClientError> {
         let time = match moment {
             Moment::Time(time) => time.unix_ms(),
@@ -50,6 +52,7 @@ impl Session {
     /// The same session, to which the present stands still: what is moved or removed while it goes through a tree is
     /// found where it was. Where the cluster keeps no history yet, or the path is there for the user only because everybody may
     /// read it, which shows the present only, it is the session itself.
+    #[boxed]
     pub async fn snapshot(&self, path: &RemotePath) -> Result<Self, ClientError> {
         if self.metadata.at() > 0 || self.metadata.is_public(path).await? {
             return Ok(self.clone());

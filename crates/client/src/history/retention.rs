@@ -14,6 +14,7 @@ use crate::metadata::verify::RetentionOp;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A user's identity key, from [`crate::Engine::unlock`]. It is erased when it is dropped.
 pub struct Unlocked(pub(crate) IdentityKey);
@@ -77,6 +78,7 @@ fn home_of(path: &RemotePath) -> Result<&UserName, ClientError> {
 
 impl Session {
     /// Schedules the permanent removal of the history at and below a path. Returns when it starts.
+    #[boxed]
     pub async fn request_purge(
         &self,
         key: &Unlocked,
@@ -88,6 +90,7 @@ impl Session {
     }
 
     /// Sets or removes the retention rule of a directory. Returns when that takes effect.
+    #[boxed]
     pub async fn set_retention(
         &self,
         key: &Unlocked,
@@ -100,6 +103,7 @@ impl Session {
     }
 
     /// Cancels the pending purges at and below a path, and returns them.
+    #[boxed]
     pub async fn cancel_purges(&self, path: &RemotePath) -> Result<Vec<PendingPurge>, ClientError> {
         const MISSING: &str = "a pending purge of ";
         let mut purges = self.retention(home_of(path)?).await?.purges;
@@ -117,6 +121,7 @@ impl Session {
     }
 
     /// The rules and pending purges of the user's home, or of a group that the user is a member of.
+    #[boxed]
     pub async fn retention(&self, home: &UserName) -> Result<Retention, ClientError> {
         let home = self.directory(&RemotePath::of_home(home.clone())).await?.inode;
         let mut retention = Retention::default();
@@ -216,6 +221,7 @@ impl Session {
     }
 
     /// How long a purge request or a changed rule waits.
+    #[boxed]
     pub async fn purge_hold_ms(&self) -> Result<u64, ClientError> {
         let what = || {
             "purging or a retention rule before all metadata members have finished upgrading"

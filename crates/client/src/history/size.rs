@@ -14,6 +14,7 @@ use tokio::time::Instant;
 use super::retention::not_owner;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Queries in flight.
 const IN_FLIGHT: usize = 32;
@@ -49,6 +50,7 @@ pub struct HistorySize {
 
 impl Session {
     /// Measures the history at and below a path, for at most about `time_limit`.
+    #[boxed]
     pub async fn history_size(
         &self,
         path: &RemotePath,

@@ -9,6 +9,7 @@ use coffer_model::name::RemotePath;
 
 use crate::namespace::names::Page;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 use crate::session::Session;
 use crate::types::stat::TrashItem;
@@ -28,6 +29,7 @@ struct Token {
 impl Session {
     /// The items below a path that a purge of the trash would remove, most recent first. `replaced` adds the files that a
     /// save has replaced, which count as versions.
+    #[boxed]
     pub async fn trash(
         &self,
         path: &RemotePath,
@@ -45,13 +47,14 @@ impl Session {
         if path.home().is_none() {
             for group in self.groups().await? {
                 let home = RemotePath::of_home(group.name);
-                items.extend(Box::pin(self.trash(&home, replaced)).await?);
+                items.extend(self.trash(&home, replaced).await?);
             }
         }
         Ok(items)
     }
 
     /// One page of it.
+    #[boxed]
     pub async fn trash_page(
         &self,
         path: &RemotePath,

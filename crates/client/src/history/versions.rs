@@ -19,6 +19,7 @@ use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::{Gone, How, VersionInfo};
+use crate::util::boxed;
 
 /// What the token of a page begins with; one of another listing is no token.
 const VERSIONS_TOKEN: u8 = 3;
@@ -234,6 +235,7 @@ impl Session {
     }
 
     /// All that a path has held, newest first: versions of files, and directories.
+    #[boxed]
     pub async fn versions(&self, path: &RemotePath) -> Result<Vec<VersionInfo>, ClientError> {
         let mut page = self.versions_page(path, VERSIONS_PAGE, None).await?;
         let mut versions = page.items;
@@ -245,6 +247,7 @@ impl Session {
     }
 
     /// One page of what a path has held, newest first.
+    #[boxed]
     pub async fn versions_page(
         &self,
         path: &RemotePath,
@@ -374,6 +377,7 @@ impl Session {
     }
 
     /// All that a path has led to, the latest first.
+    #[boxed]
     pub async fn inodes_of(&self, path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
         let periods = self.periods(path).await?;
         Ok(periods.into_iter().map(|period| period.found.inode()).collect())

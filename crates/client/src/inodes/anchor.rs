@@ -7,17 +7,20 @@ use coffer_model::name::RemotePath;
 use crate::metadata::inode::{Directory, Keys};
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A directory, whatever its path.
 pub struct Anchor(Arc<Directory>);
 
 impl Session {
     /// The directory that is at a path now.
+    #[boxed]
     pub async fn anchor(&self, path: &RemotePath) -> Result<Anchor, ClientError> {
         self.directory(path).await.map(Anchor)
     }
 
     /// The current path of a directory; none if it was removed.
+    #[boxed]
     pub async fn find_anchor(&self, anchor: &Anchor) -> Result<Option<RemotePath>, ClientError> {
         let Anchor(directory) = anchor;
         let keys = Some(Keys::Directory(directory));

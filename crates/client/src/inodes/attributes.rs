@@ -11,6 +11,7 @@ use coffer_model::object::{Kind, LeafHash};
 use crate::local::xattrs::{OF_USERS, OWNER};
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 const SPELLING: &[u8] = b"coffer.name";
 const SPECIAL: &[u8] = b"coffer.special";
@@ -147,6 +148,7 @@ impl AttrChange {
 
 impl Session {
     /// Changes the attributes of a directory, and returns them.
+    #[boxed]
     pub async fn change_attributes(
         &self,
         path: &RemotePath,

@@ -23,6 +23,7 @@ use crate::metadata::inode::{Found, open_attributes, plain_attrs};
 use crate::session::Session;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The maximum length of a file.
 pub const LENGTH_MAX: u64 = SLOTS_MAX * ChunkClass::Small.bytes();
@@ -235,6 +236,7 @@ impl Draft {
     }
 
     /// Makes everything readable without the file's name. Call it before removing that name.
+    #[boxed]
     pub async fn prepare_unlink(&mut self) -> Result<(), ClientError> {
         if self.slots.has_evicted() {
             self.commit().await?;
@@ -250,6 +252,7 @@ impl Draft {
 
     /// Checks that the user still has access, and moves an unchanged draft to the current version. Returns whether the file
     /// still has a name.
+    #[boxed]
     pub async fn revalidate(&mut self) -> Result<bool, ClientError> {
         if self.is_unlinked || self.is_dirty() || self.session.metadata.is_past() {
             return Ok(!self.is_unlinked);
@@ -287,6 +290,7 @@ impl Draft {
     }
 
     /// Reads up to `count` bytes.
+    #[boxed]
     pub async fn read(&mut self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         let end = offset.saturating_add(count as u64).min(self.length).max(offset);
         if self.slots_of(offset, end).any(|slot| self.slots.is_evicted(slot)) {
@@ -313,6 +317,7 @@ impl Draft {
     }
 
     /// Writes bytes, and extends the file if they go beyond its end.
+    #[boxed]
     pub async fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         check_length(offset.saturating_add(bytes.len() as u64))?;
         let step = (STEP_SLOTS - 1) * index(ChunkClass::Small.bytes());
@@ -359,6 +364,7 @@ impl Draft {
     }
 
     /// Truncates the file, or extends it with zeros.
+    #[boxed]
     pub async fn set_length(&mut self, length: u64) -> Result<(), ClientError> {
         check_length(length)?;
         if self.must_commit_to_resize(length) {

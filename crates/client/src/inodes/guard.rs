@@ -13,6 +13,7 @@ use crate::metadata::inode::Found;
 use crate::metadata::verify::Vault;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Why a program must not remove or move a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -45,6 +46,7 @@ impl Session {
 
     /// The risk of moving an item, which may be a new file that is not committed yet. For two homes, it is the risk of copying
     /// the item and removing the original.
+    #[boxed]
     pub async fn move_risk(
         &self,
         from: &Lookup,

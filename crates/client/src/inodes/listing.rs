@@ -9,6 +9,7 @@ use crate::metadata::verify::Listing;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 const PAGE: u32 = 500;
 
@@ -36,6 +37,7 @@ pub struct DirectoryReader {
 
 impl DirectoryReader {
     /// The next page, which may be empty; none at the end.
+    #[boxed]
     pub async fn next_page(&mut self) -> Result<Option<Vec<DirectoryEntry>>, ClientError> {
         let Some(pages) = &mut self.pages else { return Ok(self.ready.take()) };
         let Some(page) = pages.next_page_of_any(&self.session.metadata).await? else {
@@ -58,6 +60,7 @@ impl DirectoryReader {
 
 impl Session {
     /// Starts listing a directory.
+    #[boxed]
     pub async fn read_directory(&self, path: &RemotePath) -> Result<DirectoryReader, ClientError> {
         let session = self.clone();
         if let (Place::Top | Place::Way(_), _) = self.start(path).await? {

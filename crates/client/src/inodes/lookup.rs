@@ -15,6 +15,7 @@ use crate::metadata::inode::{
 use crate::namespace::resolve::{Place, all_of_a_small_file};
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Nothing is encrypted with keys that were verified longer ago than this, because a revocation may have replaced them.
 const KEYS_AGE_MAX: Duration = Duration::from_secs(1);
@@ -85,6 +86,7 @@ impl Session {
     }
 
     /// Looks up a path whose directory must exist. With `to_read`, the response includes a ticket for the first chunks.
+    #[boxed]
     pub async fn lookup(&self, path: &RemotePath, to_read: bool) -> Result<Lookup, ClientError> {
         let (verified, xattrs) = (Instant::now(), UserXattrs::new());
         let mut lookup = Lookup {
@@ -142,6 +144,7 @@ impl Session {
 
     /// Creates a directory in the vacancy's own directory, never in another at its path. Returns its attributes, and a vacancy
     /// inside it.
+    #[boxed]
     pub async fn create_directory(
         &self,
         vacancy: Vacancy,

@@ -19,6 +19,7 @@ use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
+use crate::util::boxed;
 
 /// What the token of a search begins with; one of another listing is no token.
 const FIND_TOKEN: u8 = 5;
@@ -45,6 +46,7 @@ pub struct Hit {
 
 impl Session {
     /// A part of what has a wanted name below a directory, in no order, and how to go on.
+    #[boxed]
     pub async fn find_page(
         &self,
         below: &RemotePath,

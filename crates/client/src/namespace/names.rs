@@ -28,6 +28,7 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 use crate::types::stat::{EntryInfo, Stat};
+use crate::util::boxed;
 
 /// Permission bits of a new directory where nothing else is known.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -36,6 +37,7 @@ const LIST_TOKEN: u8 = 1;
 
 impl Session {
     /// What a path leads to.
+    #[boxed]
     pub async fn stat(&self, path: &RemotePath) -> Result<Stat, ClientError> {
         match self.place(path, attrs_and_head()).await? {
             Place::Top => Ok(top()),
@@ -51,6 +53,7 @@ impl Session {
 
     /// Moves what `from` names to the name `to`, in the place of a file or an empty directory that has
     /// it, as rename(2) does. Not into another home.
+    #[boxed]
     pub async fn rename(
         &self,
         from: &RemotePath,
@@ -61,11 +64,13 @@ impl Session {
 
     /// Removes a file or symlink; with `recursive` also a directory with everything below it. It can be
     /// brought back until retention has passed.
+    #[boxed]
     pub async fn remove(&self, path: &RemotePath, recursive: bool) -> Result<(), ClientError> {
         remove(self, path, recursive, None).await
     }
 
     /// As [`Self::remove`], only if it is still what was seen.
+    #[boxed]
     pub async fn remove_if(
         &self,
         path: &RemotePath,
@@ -77,6 +82,7 @@ impl Session {
 
     /// The names in a directory, ascending; `deleted` also gives those that were removed. `/` lists the
     /// own home. The stat of something else than a directory is what it would be listed as.
+    #[boxed]
     pub async fn list(
         &self,
         path: &RemotePath,
@@ -104,6 +110,7 @@ impl Session {
 
     /// One page of a directory, for callers that keep nothing between pages. All pages are of one
     /// moment; when that is gone, so is the listing ([`ClientError::ListingGone`]).
+    #[boxed]
     pub async fn list_page(
         &self,
         path: &RemotePath,
@@ -145,11 +152,13 @@ impl Session {
     }
 
     /// Makes a directory. With `parents`, also those above it, and one that exists is good.
+    #[boxed]
     pub async fn mkdir(&self, path: &RemotePath, parents: bool) -> Result<(), ClientError> {
         self.mkdir_as(path, parents, new_directory_attributes()).await
     }
 
     /// As [`Self::rename`], only if both names are as they were seen.
+    #[boxed]
     pub async fn rename_if(
         &self,
         from: &RemotePath,
@@ -188,6 +197,7 @@ impl Session {
     }
 
     /// The effects that [`Self::rename_if`] would have. Nothing is changed.
+    #[boxed]
     pub async fn preview_rename(
         &self,
         from: &RemotePath,
@@ -234,6 +244,7 @@ impl Session {
     }
 
     /// Removes an empty directory.
+    #[boxed]
     pub async fn rmdir(&self, path: &RemotePath) -> Result<(), ClientError> {
         let only_directories = |found: &Found| {
             if found.kind() != Kind::Directory {
@@ -421,7 +432,7 @@ impl Session {
         for name in names {
             let below = path.join(name.clone());
             let below = below.map_err(|why| ClientError::invalid_name(name.as_str(), why))?;
-            let stat = match Box::pin(self.stat(&below)).await {
+            let stat = match self.stat(&below).await {
                 // Two shares have this path.
                 Err(ClientError::Denied { .. }) => top(),
                 stat => stat?,

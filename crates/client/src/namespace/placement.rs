@@ -13,6 +13,7 @@ use crate::namespace::effects::{Audience, is_restricted};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Who can read what is created in a directory, which need not exist yet.
 #[derive(Clone)]
@@ -60,6 +61,7 @@ pub(crate) fn guard_of(current: Option<&Found>) -> Option<String> {
 impl Session {
     /// The same session [within](Self::within) the deepest existing directory above `path`, so that a dry run and the
     /// operation that follows it have one destination.
+    #[boxed]
     pub async fn pin(&self, path: &RemotePath) -> Result<Self, ClientError> {
         Ok(self.destination(path).await?.session)
     }

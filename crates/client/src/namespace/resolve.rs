@@ -17,6 +17,7 @@ use crate::metadata::inode::{Directory, Found, Located, Secret, nothing};
 use crate::metadata::verify::Vault;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The slots of a small file as well.
 pub(crate) fn all_of_a_small_file() -> pb::Want {
@@ -66,6 +67,7 @@ impl Place {
 
 impl Session {
     /// Finds what a path leads to. Everything but the last name must exist.
+    #[boxed]
     pub(crate) async fn place(
         &self,
         path: &RemotePath,

@@ -7,6 +7,7 @@ use coffer_proto::v1 as pb;
 use crate::session::Session;
 use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A home, what it uses and what it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +26,7 @@ pub struct HomeUsage {
 
 impl Session {
     /// The usage and quota of the user's own home, or of a group that the user is a member of.
+    #[boxed]
     pub async fn usage_of(&self, name: &UserName) -> Result<HomeUsage, ClientError> {
         let connection = self.connection();
         let answer =
@@ -55,6 +57,7 @@ impl Session {
     }
 
     /// What the user's own home uses and may use.
+    #[boxed]
     pub async fn usage(&self) -> Result<HomeUsage, ClientError> {
         self.usage_of(self.name()).await
     }

@@ -6,6 +6,7 @@ use coffer_model::object::Kind;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::{EntryInfo, Stat};
+use crate::util::boxed;
 
 /// One name of a tree that is walked.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,6 +39,7 @@ struct Level {
 
 impl Session {
     /// Walks a path and everything below it, down to `deepest` levels. The first visit is the path itself.
+    #[boxed]
     pub async fn walk_tree(
         &self,
         path: &RemotePath,
@@ -53,6 +55,7 @@ impl Session {
 
 impl TreeWalk {
     /// The next name; none at the end. What was removed while the walk was on its way there is left out.
+    #[boxed]
     pub async fn next(&mut self) -> Result<Option<Visit>, ClientError> {
         loop {
             let depth = self.open.len();

@@ -9,6 +9,7 @@ use crate::metadata::inode::{Directory, Found, Located};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 use crate::util::conflict::ConflictRetry;
 
 /// How often one write starts rotating again because access keeps changing.
@@ -16,6 +17,7 @@ const ROTATION_ATTEMPTS: u32 = 32;
 
 impl Session {
     /// Resolves a path whose content, attributes or access list are to change.
+    #[boxed]
     pub(crate) async fn place_to_change(
         &self,
         path: &RemotePath,

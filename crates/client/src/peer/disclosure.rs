@@ -9,6 +9,7 @@ use crate::metadata::inode::nothing;
 use crate::metadata::verify::Vault;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The most paths in each list of a preview.
 pub(super) const NAMES_MAX: usize = 10_000;
@@ -39,6 +40,7 @@ impl Audience {
 
 impl Session {
     /// The restricted items below `path`, and `path` itself if it is restricted or inside a restricted folder; at most 10,000.
+    #[boxed]
     pub async fn restricted_content(
         &self,
         path: &RemotePath,

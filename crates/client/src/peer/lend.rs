@@ -18,6 +18,7 @@ use crate::local::cache::ChunkCache;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
+use crate::util::boxed;
 use crate::util::rate_limit::RateLimit;
 
 /// More than a chunk is longer than what is sealed in it.
@@ -80,6 +81,7 @@ impl Round<'_> {
 
 impl Session {
     /// Keeps sealed copies of all files below some paths, as they are now. Once all were walked, other copies are removed.
+    #[boxed]
     pub async fn lend(
         &self,
         paths: &[RemotePath],

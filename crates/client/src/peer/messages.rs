@@ -28,6 +28,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::PutOptions;
 use crate::types::progress::TreeReport;
+use crate::util::boxed;
 
 /// Extended attributes of a message: the name of the file or directory, and the total length of a directory.
 const NAME: &[u8] = b"user.coffer.name";
@@ -152,6 +153,7 @@ fn number_of(name: &FileName) -> Option<u64> {
 
 impl Session {
     /// Messages to the user, which are noted as read.
+    #[boxed]
     pub async fn inbox(&self, wanted: &Wanted) -> Result<Inbox, ClientError> {
         let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
         let mut attempts = self.attempts(marks_at.to_string());
@@ -179,6 +181,7 @@ impl Session {
     }
 
     /// The newest messages that the user has sent. [`Message::group`] is the recipient, whether a user or a group.
+    #[boxed]
     pub async fn sent_messages(&self) -> Result<Inbox, ClientError> {
         self.metadata.forget_shares();
         let mut sent = Inbox::default();
@@ -198,6 +201,7 @@ impl Session {
     }
 
     /// Marks the messages of one sender, to the user or to `group`, as read up to `number`.
+    #[boxed]
     pub async fn mark_read(
         &self,
         from: &UserName,
@@ -220,6 +224,7 @@ impl Session {
     }
 
     /// Notes that a file was received that somebody sent.
+    #[boxed]
     pub async fn note_received(&self, message: &Message) -> Result<(), ClientError> {
         let key = key_of(&message.from, message.group.as_ref());
         self.change_marks(|marks| {

@@ -7,6 +7,7 @@ use crate::local::cache::ChunkCache;
 use crate::session::Session;
 use crate::transport::{PeerEvents, PeersTransport};
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 impl Session {
     pub(crate) fn peers_transport(&self) -> Result<&dyn PeersTransport, ClientError> {
@@ -14,6 +15,7 @@ impl Session {
     }
 
     /// Who is online, as far as the user may see it; and whether some may be missing.
+    #[boxed]
     pub async fn peers(&self) -> Result<(Vec<pb::Peer>, bool), ClientError> {
         let (mut peers, mut token) = (Vec::new(), String::new());
         loop {
@@ -28,6 +30,7 @@ impl Session {
     }
 
     /// One page of them.
+    #[boxed]
     pub async fn peers_page(
         &self,
         request: pb::ListPeersRequest,
@@ -38,6 +41,7 @@ impl Session {
     }
 
     /// Who comes and goes, and who sends a message; or only the latter.
+    #[boxed]
     pub async fn watch_peers(&self, messages_only: bool) -> Result<PeerEvents, ClientError> {
         let (transport, request) =
             (self.peers_transport()?, pb::WatchPeersRequest { messages_only });
@@ -46,6 +50,7 @@ impl Session {
     }
 
     /// Says that this machine is there.
+    #[boxed]
     pub async fn heartbeat(
         &self,
         request: pb::HeartbeatRequest,
@@ -64,6 +69,7 @@ impl Session {
     }
 
     /// Says which of the sessions that this machine serves have ended.
+    #[boxed]
     pub async fn check_sessions(
         &self,
         request: pb::CheckSessionsRequest,
@@ -75,6 +81,7 @@ impl Session {
     }
 
     /// Says which machines have files, or are fetching them.
+    #[boxed]
     pub async fn find_sources(
         &self,
         request: pb::FindSourcesRequest,
@@ -110,6 +117,7 @@ impl Session {
     }
 
     /// Looks whether the cluster has another descriptor by now.
+    #[boxed]
     pub async fn follow_descriptor(&self) -> Result<(), ClientError> {
         let number = self.connection().descriptors().get().number;
         self.connection().descriptors().knows_later(number).await.map(drop)

@@ -24,6 +24,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 use crate::types::progress::Progress;
+use crate::util::boxed;
 
 /// The longest description.
 const ABOUT_BYTES_MAX: usize = 1000;
@@ -81,6 +82,7 @@ struct Plan {
 
 impl Session {
     /// Checks a request to publish and returns its effects, without changing anything.
+    #[boxed]
     pub async fn preview_publish(
         &self,
         path: &RemotePath,
@@ -102,6 +104,7 @@ impl Session {
     }
 
     /// Copies a file or directory to where everybody in the cluster, and every server, can read it. Gives its new path.
+    #[boxed]
     pub async fn publish(
         &self,
         path: &RemotePath,
@@ -134,6 +137,7 @@ impl Session {
     }
 
     /// Removes an item from the public directory, given its name there or its full path. Returns its path.
+    #[boxed]
     pub async fn unpublish(&self, what: &str) -> Result<RemotePath, ClientError> {
         let public = public_of(self.name())?;
         let path = if what.starts_with('/') {

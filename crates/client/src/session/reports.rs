@@ -8,6 +8,7 @@ use coffer_proto::v1 as pb;
 
 use super::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A session reports each kind of failure at most this often.
 const REPORT_EVERY: Duration = Duration::from_secs(60);
@@ -67,6 +68,7 @@ impl Reported {
 
 impl Session {
     /// Reports a failed verification, which raises a finding. The report contains only its kind.
+    #[boxed]
     pub async fn report(&self, suspicion: Suspicion) {
         if self.shared.reported.is_due(suspicion) {
             let rule = suspicion.rule().to_owned();

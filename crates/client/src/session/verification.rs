@@ -8,6 +8,7 @@ use crate::local::{evidence, inventory, known_log, timeline, watermarks};
 use crate::session::state::SessionState;
 use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The files in a user's state directory that describe the verified state.
 const VERIFIED_STATE: [&str; 3] = [known_log::FILE, watermarks::FILE, "position"];
@@ -32,6 +33,7 @@ pub struct VerificationStatus {
 impl Session {
     /// Checks this session's writes and a sample of its reads with the other members. A command calls this last. Fails if a
     /// member has contradicted an answer since the previous call.
+    #[boxed]
     pub async fn cross_check(&self) -> Result<(), ClientError> {
         let connection = self.connection();
         connection.members.finish(Some(&connection.login().credentials)).await
@@ -48,6 +50,7 @@ impl Session {
     }
 
     /// Compares the current log with the known one, runs the pending checks and reports what is left.
+    #[boxed]
     pub async fn verification(&self) -> Result<VerificationStatus, ClientError> {
         let members = &self.connection().members;
         let signs = match members.probe().await {

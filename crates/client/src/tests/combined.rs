@@ -30,8 +30,10 @@ mod predict;
 mod runner;
 mod secrecy;
 
-/// About a minute in the debug build.
-const SEEDS_DEFAULT: u64 = 120;
+/// Seeds of `make test`.
+const QUICK_SEEDS: u64 = 10;
+/// Seeds of `make test-extended`.
+const EXTENDED_SEEDS: u64 = 120;
 /// Fewer seeds than this may miss an operation by chance.
 const SEEDS_FOR_COVERAGE: u64 = 50;
 
@@ -43,7 +45,9 @@ fn setting(name: &str, default: u64) -> u64 {
 #[test]
 #[expect(clippy::print_stderr, reason = "a long run reports each failure at once")]
 fn random_scripts_match_the_model() {
-    let (first, count) = (setting("COFFER_SEED", 0), setting("SEEDS", SEEDS_DEFAULT));
+    let is_extended = env::var("NEXTEST_PROFILE").is_ok_and(|profile| profile == "extended");
+    let count = setting("SEEDS", if is_extended { EXTENDED_SEEDS } else { QUICK_SEEDS });
+    let first = setting("COFFER_SEED", 0);
     let (mut succeeded, mut failed) = (BTreeSet::new(), 0);
     for seed in first..first + count {
         let mut script = generate::script(seed);

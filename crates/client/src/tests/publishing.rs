@@ -18,7 +18,7 @@ async fn publish(
     from: &str,
     options: &PublishOptions,
 ) -> Result<RemotePath, ClientError> {
-    Box::pin(session.publish(&path(from), options, &Silent)).await
+    session.publish(&path(from), options, &Silent).await
 }
 
 /// Creates files and their parents.

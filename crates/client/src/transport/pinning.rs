@@ -23,6 +23,7 @@ use coffer_service::tls::{TlsError, read_certificates};
 use crate::local::state_dir::{make_parent, read_if_there};
 use crate::transport::{ChunkRoute, ClusterTransport, GatewayTransport, Transport};
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 use crate::local::state_dir::StateDir;
 
@@ -110,6 +111,7 @@ impl Pinned {
 
     /// Meets the cluster behind `endpoint`. The first time it is pinned in `state_dir`, later it must
     /// be the one that was pinned then.
+    #[boxed]
     pub async fn meet(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
         let path = pin_path(state_dir, &endpoint.server);
         let known = match &path {
@@ -198,6 +200,7 @@ pub fn is_user_of(state_dir: &StateDir, cluster: &ClusterId, name: &UserName) ->
 
 /// The authority of a cluster that was never met, as whoever answers at an address says. That it is this cluster is checked;
 /// whether the address is one of its gateways is to be found out with the authority, before anything is said there.
+#[boxed]
 pub async fn authority_of(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, ClientError> {
     let transport = GatewayTransport::to_anybody(at)?;
     let answer = get_descriptor(&transport, 0).await?;

@@ -18,6 +18,7 @@ use crate::session::Session;
 use crate::tree::get::{PAGE, WAITING_MAX};
 use crate::types::error::ClientError;
 use crate::types::progress::{Progress, TreeReport};
+use crate::util::boxed;
 
 /// Files that are read at a time; the bytes of their chunks are bounded by the session's budget.
 const FILES_IN_FLIGHT: usize = 32;
@@ -51,6 +52,7 @@ struct Check {
 impl Session {
     /// Reads everything at and below a path back from the storage nodes, and writes nothing. What cannot be read is told to
     /// `progress` and in the report.
+    #[boxed]
     pub async fn check(
         &self,
         path: &RemotePath,

@@ -24,6 +24,7 @@ use crate::tree::scan::{DownloadScan, Incoming, Placed};
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::{Progress, TreeReport};
+use crate::util::boxed;
 
 /// Downloads in flight.
 const FILES_IN_FLIGHT: usize = 64;
@@ -50,6 +51,7 @@ impl Session {
     /// Gets a remote directory with everything in it into a local one, which is made where it is
     /// missing. Modes, times and symbolic links are kept. What cannot be fetched is reported, and the
     /// rest goes on. Where the local file system takes two names for one, the first that comes has it.
+    #[boxed]
     pub async fn get_tree(
         &self,
         remote: &RemotePath,

@@ -24,6 +24,7 @@ use crate::types::filter::below;
 use crate::types::options::PutTreeOptions;
 use crate::types::progress::{Note, Progress, TreeReport};
 use crate::types::stat::Stat;
+use crate::util::boxed;
 
 /// The names that one query can look up.
 pub(crate) const NAMES_AT_ONCE: usize = 64;
@@ -54,6 +55,7 @@ type Uploaded = (String, Kind, Result<u64, ClientError>);
 impl Session {
     /// Puts the content of a local directory into a remote one, which is made where it is missing.
     /// Modes, times and symbolic links are kept. What cannot be put is reported, and the rest goes on.
+    #[boxed]
     pub async fn put_tree(
         &self,
         local: &Path,

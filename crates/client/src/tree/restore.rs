@@ -26,6 +26,7 @@ use crate::namespace::effects::{AccessEffect, Audience, record_access, record_pa
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::progress::{Difference, FAILURES_MAX, Progress, Step};
+use crate::util::boxed;
 
 /// Differences in flight; their queries and ops share calls.
 const IN_FLIGHT: usize = 512;
@@ -140,6 +141,7 @@ struct Execution<'a> {
 
 impl Session {
     /// Sets a directory back to how it was, with everything below it; or only tells what that would change.
+    #[boxed]
     pub async fn restore_tree(
         &self,
         path: &RemotePath,

@@ -17,6 +17,7 @@ use crate::types::error::ClientError;
 use crate::types::options::SyncOptions;
 use crate::types::progress::{Difference, FAILURES_MAX, Note, Progress, Step};
 use crate::types::stat::Stat;
+use crate::util::boxed;
 
 mod access;
 pub(crate) mod removals;
@@ -104,6 +105,7 @@ fn difference(step: Step, path: impl Into<String>, kind: Kind) -> Difference {
 
 impl Session {
     /// Makes a remote directory like a local one.
+    #[boxed]
     pub async fn sync_to_remote(
         &self,
         local: &Path,
@@ -116,6 +118,7 @@ impl Session {
     }
 
     /// Makes a local directory like a remote one.
+    #[boxed]
     pub async fn sync_to_local(
         &self,
         remote: &RemotePath,

@@ -22,6 +22,7 @@ use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::Gone;
+use crate::util::boxed;
 
 const PAGE: u32 = 500;
 /// A longer listing continues from a new revision, because the other members retain the old one only briefly.
@@ -99,6 +100,7 @@ struct Verification {
 
 impl Session {
     /// Verifies a path and everything below it, and updates the inventory. No content is read.
+    #[boxed]
     pub async fn verify(&self, path: &RemotePath) -> Result<VerifyReport, ClientError> {
         let (connection, session) = (self.connection(), self.strict());
         let guard = connection.members.guard_with_all();

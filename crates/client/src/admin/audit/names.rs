@@ -9,12 +9,14 @@ use futures_util::stream::{self, StreamExt, TryStreamExt};
 use super::AuditEvent;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Queries in flight; those that wait together share a call.
 const QUERIES_IN_FLIGHT: usize = 64;
 
 impl Session {
     /// The names of those users and groups that exist.
+    #[boxed]
     pub async fn names_of(
         &self,
         ids: &BTreeSet<PrincipalId>,
@@ -24,6 +26,7 @@ impl Session {
     }
 
     /// What a path has led to, for a query of the audit log. Of more than the servers accept, the latest count.
+    #[boxed]
     pub async fn audited_inodes(&self, of: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
         let mut inodes = match of.home() {
             Some(_) if of.names().is_empty() => self.stat(of).await?.inode.into_iter().collect(),
@@ -35,6 +38,7 @@ impl Session {
     }
 
     /// The paths of each event's directory and of its first `per_event` files.
+    #[boxed]
     pub async fn paths_in(
         &self,
         events: &[AuditEvent],
@@ -53,6 +57,7 @@ impl Session {
     }
 
     /// The current or last paths of those files and directories that the user can see.
+    #[boxed]
     pub async fn paths_of(
         &self,
         inodes: &BTreeSet<InodeId>,

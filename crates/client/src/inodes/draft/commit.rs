@@ -29,6 +29,7 @@ use crate::metadata::inode::{
     FIRST_KEY, Keys, Wrapped, open_attributes, seal_attributes, seal_entry, seal_version_info,
 };
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A version whose chunks are stored.
 struct NewVersion {
@@ -40,12 +41,14 @@ struct NewVersion {
 impl Draft {
     /// Stores a new file while it is empty, so that no other machine can take its name. That version is not listed once the file
     /// has another.
+    #[boxed]
     pub async fn reserve(&mut self) -> Result<(), ClientError> {
         self.is_placeholder = self.is_new() && self.length == 0;
         self.commit().await
     }
 
     /// Stores all changes as one version. After an error the changes are still there, and may or may not have been stored.
+    #[boxed]
     pub async fn commit(&mut self) -> Result<(), ClientError> {
         if !self.is_dirty() {
             return Ok(());

@@ -5,9 +5,11 @@ use coffer_model::signing::PublicKey;
 
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 impl Session {
     /// The public key pinned for a user: the first one seen, or a successor that it has signed.
+    #[boxed]
     pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
         // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
         match self.metadata.meet(name).await {
@@ -20,6 +22,7 @@ impl Session {
     }
 
     /// The key that the cluster reports for a user, and the pinned key if the two conflict.
+    #[boxed]
     pub async fn reported_key(
         &self,
         name: &UserName,
@@ -36,6 +39,7 @@ impl Session {
 
     /// Pins the key that the cluster reports for a user, even if it differs from the pinned one. If it is not the `confirmed`
     /// one, the previous pin stays.
+    #[boxed]
     pub async fn accept_key(
         &self,
         name: &UserName,
@@ -55,6 +59,7 @@ impl Session {
     }
 
     /// Whether this user's keys are in gateway custody.
+    #[boxed]
     pub async fn is_in_gateway_custody(&self) -> Result<bool, ClientError> {
         Ok(self.metadata.meet(self.name()).await?.at_gateway)
     }

@@ -17,6 +17,7 @@ use crate::namespace::acl::sharing::{AccessChange, Draft, SharedItem, StoredPath
 use crate::session::Session;
 use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Somebody who is in a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +58,7 @@ pub enum GroupChange {
 
 impl Session {
     /// Makes a group with the user as its administrator. Where registration is not open, its name takes an invite.
+    #[boxed]
     pub async fn create_group(
         &self,
         name: &UserName,
@@ -115,6 +117,7 @@ impl Session {
 
     /// Somebody joins or leaves a group. Who has left it can open nothing that is sealed for it afterwards.
     /// After a removal, returns what the user can still open in its home.
+    #[boxed]
     pub async fn change_group(
         &self,
         name: &UserName,
@@ -186,6 +189,7 @@ impl Session {
     }
 
     /// Who is in a group.
+    #[boxed]
     pub async fn group_members(&self, name: &UserName) -> Result<Vec<GroupMember>, ClientError> {
         let missing = || ClientError::not_found(format!("the group {name}"));
         let met = self.metadata.meet(name).await.map_err(|error| match error {
@@ -211,6 +215,7 @@ impl Session {
     }
 
     /// The groups that the user is in.
+    #[boxed]
     pub async fn groups(&self) -> Result<Vec<GroupItem>, ClientError> {
         self.metadata.forget_shares();
         let roots = self.metadata.listed_roots().await?;

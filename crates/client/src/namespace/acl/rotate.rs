@@ -18,6 +18,7 @@ use crate::metadata::verify::{SharedRoot, Vault};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// The result of [`Session::rotate_keys`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,7 @@ pub struct Rotation {
 
 impl Session {
     /// Rotates the keys at and below a path, so that no later write there uses a key that exists now.
+    #[boxed]
     pub async fn rotate_keys(&self, path: &RemotePath) -> Result<Rotation, ClientError> {
         let _guard = self.connection().members.guard();
         self.metadata.forget_shares();
@@ -109,6 +111,7 @@ impl Session {
     }
 
     /// Rotates the exposed keys of all shares where the user may write. Returns how many could not be rotated.
+    #[boxed]
     pub async fn renew_shares(&self) -> Result<usize, ClientError> {
         self.metadata.forget_shares();
         let mut roots = self.metadata.shares_of(self.principal()).await?;

@@ -22,6 +22,7 @@ use crate::namespace::acl::rotate::deferred;
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// A change of an access list.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -111,6 +112,7 @@ impl List {
 
 impl Session {
     /// Changes the access list of a file or directory.
+    #[boxed]
     pub async fn change_access(
         &self,
         path: &RemotePath,

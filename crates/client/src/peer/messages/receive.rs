@@ -16,6 +16,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
+use crate::util::boxed;
 
 /// Files of one name that are kept side by side.
 const COPIES_MAX: u32 = 1000;
@@ -24,6 +25,7 @@ const EXTENSION_BYTES_MAX: usize = 16;
 
 impl Session {
     /// Downloads the file or directory of a message into `dir` under a free name, marks it as received, and returns its path.
+    #[boxed]
     pub async fn receive(
         &self,
         message: &Message,

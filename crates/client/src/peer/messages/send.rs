@@ -18,6 +18,7 @@ use crate::types::error::ClientError;
 use crate::types::options::{Guards, PutOptions, PutTreeOptions};
 use crate::types::progress::Progress;
 use crate::types::stat::EntryInfo;
+use crate::util::boxed;
 
 /// The longest text.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -70,6 +71,7 @@ impl Session {
     }
 
     /// Sends a local directory as one message and returns its number. If any file fails, nothing is delivered.
+    #[boxed]
     pub async fn send_directory(
         &self,
         to: &UserName,

@@ -17,6 +17,7 @@ use crate::metadata::verify::{SharedRoot, id_bytes};
 use crate::namespace::entries::{Entry, entries_in, or_omit};
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Publishers that are searched concurrently.
 const AT_ONCE: usize = 8;
@@ -45,6 +46,7 @@ pub struct Published {
 
 impl Session {
     /// Finds the published items whose path and description contain all the words, ordered by path.
+    #[boxed]
     pub async fn search(&self, words: &str) -> Result<Vec<Published>, ClientError> {
         let words: Vec<String> = fold(words).split_whitespace().map(str::to_owned).collect();
         self.metadata.forget_shares();

@@ -317,12 +317,7 @@ impl Walk {
             // A directory's etag changes with its key, which the rename may rotate.
             let source = found.directory().is_none().then(|| found.etag());
             let (from, to) = (join(&frame.at, &found.name)?, join(&frame.at, name)?);
-            Box::pin(session.rename_if(
-                &from,
-                &to,
-                &Guards { source, target: Some(String::new()) },
-            ))
-            .await?;
+            session.rename_if(&from, &to, &Guards { source, target: Some(String::new()) }).await?;
             let renamed = session.metadata.look_up(parent, name).await?;
             let renamed = renamed.filter(|it| it.is_live() && it.inode() == found.inode());
             renamed.ok_or_else(|| ClientError::Conflict { what: to.to_string() })

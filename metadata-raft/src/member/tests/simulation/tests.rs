@@ -1,6 +1,8 @@
 //! The simulation is run for many seeds, and shown to notice what it is there to notice.
 #![allow(clippy::print_stdout)]
 
+use std::ops::Range;
+
 use coffer_simulation::{Met, is_asked, seeds};
 
 use super::Flaw;
@@ -10,7 +12,9 @@ use super::play::{Length, Script, Verdict, play};
 use super::shrink::shrink;
 use super::signed::CONFIRMED;
 
-/// Seeds that are run where nobody says otherwise.
+/// Seeds of `make test`.
+const QUICK_SEEDS: u64 = 10;
+/// Seeds of `make test-extended`.
 const SEEDS: u64 = 200;
 /// One seed in so many is a long run, and another one a run of outages; all others are short.
 const LONG_EVERY: u64 = 50;
@@ -65,8 +69,8 @@ fn tell(files: &Files, script: &Script, verdict: Verdict) {
 /// Method: for each seed, clients change and read a few names while faults come and go; what they were
 /// told is compared with the log the members agree on, and as a history with real time.
 #[test]
-fn what_clients_were_told_holds_whatever_the_network_does() {
-    let (count, met) = play_seeds(SEEDS, script, "group");
+fn random_faults_keep_all_guarantees() {
+    let (count, met) = play_seeds(seeds(QUICK_SEEDS, SEEDS), script, "group");
     // One seed need not have all of them.
     let is_mild = count >= SEEDS && (met.contains(&0) || CONFIRMED.get() < count);
     assert!(!is_mild, "something never happened: {met:?}");
@@ -79,15 +83,14 @@ fn honest_members_never_contradict_each_other() {
     // Seed 1 is part of every test run, and is shorter.
     let rounds = |seed| if seed == 1 { 30 } else { Length::BUSY.rounds };
     let script = move |seed| Script::of(seed, Length { rounds: rounds(seed), ..Length::BUSY });
-    let (count, _) = play_seeds(1, script, "answers");
+    let (count, _) = play_seeds(seeds(1, 1), script, "answers");
     assert!(CONFIRMED.get() > count * 500, "only {} answers were confirmed", CONFIRMED.get());
 }
 
 /// Fails if a seed does. Returns the number of seeds, and how often each kind of event occurred.
-fn play_seeds(default: u64, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
+fn play_seeds(all: Range<u64>, script: impl Fn(u64) -> Script, soak: &str) -> (u64, [u64; 11]) {
     let files = Files::founded();
     let (mut failed, mut met, mut operations) = (Vec::new(), [0; 11], 0);
-    let all = seeds(default);
     let is_watched = is_asked();
     for seed in all.clone() {
         let script = script(seed);
@@ -160,7 +163,8 @@ fn noticed(files: &Files, kind: Kind, flaw: Flaw, by: &str) -> (Script, Verdict)
 /// Method: appends to the log are not synced any more, and all members lose what was not when the power
 /// fails; where only some did, openraft would mostly notice first, and end.
 #[test]
-fn an_acknowledgement_before_the_sync_is_noticed() {
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
+fn injected_acknowledgement_before_sync_is_detected() {
     let by = "and the log knows nothing of it";
     noticed(&Files::founded(), Kind::Outages, Flaw::AcknowledgesTooEarly, by);
 }
@@ -168,7 +172,8 @@ fn an_acknowledgement_before_the_sync_is_noticed() {
 /// Goal: the simulation notices reads that nobody confirmed.
 /// Method: every member answers from what it has.
 #[test]
-fn a_read_without_a_read_index_is_noticed() {
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
+fn injected_read_without_read_index_is_detected() {
     noticed(
         &Files::founded(),
         Kind::Mixed,
@@ -180,7 +185,8 @@ fn a_read_without_a_read_index_is_noticed() {
 /// Goal: the simulation notices that a request is carried out a second time.
 /// Method: the state machine forgets its answers before each command.
 #[test]
-fn a_forgotten_answer_is_noticed() {
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
+fn injected_duplicate_apply_is_detected() {
     noticed(&Files::founded(), Kind::Mixed, Flaw::ForgetsRepeats, "carried out more than once");
 }
 
@@ -188,7 +194,8 @@ fn a_forgotten_answer_is_noticed() {
 /// Method: the state machine looks past tombstones. The run is then made shorter, goes wrong in the same way,
 /// and does so whenever it is played.
 #[test]
-fn a_deleted_entry_that_comes_back_is_noticed_and_its_run_shrinks() {
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
+fn injected_resurrection_is_detected_and_shrunk() {
     const BY: &str = "brought back what was deleted";
     let files = Files::founded();
     let (script, verdict) = noticed(&files, Kind::Mixed, Flaw::ForgetsTombstones, BY);
@@ -208,10 +215,11 @@ fn a_deleted_entry_that_comes_back_is_noticed_and_its_run_shrinks() {
 /// Method: seeds are played twice from the same files of a group; all messages and what became of them, with
 /// the times, what clients did and saw, and every row the members have at the end are the same.
 #[test]
+#[cfg_attr(not(tokio_unstable), ignore = "needs the seeded scheduler of scripts/build/cargo")]
 fn a_seed_repeats_its_run() {
     let files = Files::founded();
     let mut differ = Vec::new();
-    for seed in seeds(REPEATED_SEEDS) {
+    for seed in seeds(REPEATED_SEEDS, REPEATED_SEEDS) {
         let script = Script::of(seed, Length::SHORT);
         let (one, other) = (play(&files, &script), play(&files, &script));
         if one.trace != other.trace {

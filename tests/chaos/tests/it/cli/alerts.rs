@@ -170,7 +170,7 @@ fn the_command_that_sync_prints_undoes_ransomware() {
 }
 
 #[test]
-fn a_client_reports_a_cluster_that_was_rolled_back() {
+fn client_reports_a_rolled_back_cluster() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let (dir, copy) = (cluster.cluster_dir(), cluster.work_dir().unwrap().join("copy"));

@@ -175,7 +175,7 @@ fn every_kind_of_change_is_written_down() {
 /// Goal: a question that can have no answer, and an answer that is not whole, are told from one that found nothing; and no file is
 /// named so that its line shows another address. Method: wrong options, a file with such a name, and a member that stands still.
 #[test]
-fn what_is_missing_from_an_answer_is_said() {
+fn incomplete_audit_results_are_reported() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     for (option, value, told) in [

@@ -198,7 +198,7 @@ fn code_of(restored: &Value) -> &str {
 
 /// Proves S80, S81 of docs/semantics.md.
 #[test]
-fn the_metadata_is_restored_and_exactly_the_later_changes_are_lost() {
+fn metadata_restore_loses_only_later_changes() {
     let mut machines = Machines::in_use();
     let [first, ..] = machines.addresses;
     let key = machines.ok("admin", "backup key backup.key");
@@ -442,7 +442,7 @@ fn the_one_surviving_member_continues_after_two_administrators_have_signed() {
 }
 
 #[test]
-fn a_pack_that_is_mostly_purged_is_rewritten_with_the_next_set() {
+fn mostly_purged_pack_is_rewritten() {
     let machines = Machines::in_use();
     let key = machines.ok("admin", "backup key backup.key");
     let backup = format!("backup backup --chunks --keep 1m --to {} {CONFIG}", key.trim());

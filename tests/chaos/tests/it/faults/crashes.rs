@@ -71,7 +71,7 @@ pub(crate) fn check_all(cluster: &Cluster, files: &[(String, String)]) {
 
 /// Proves S19, S23 of docs/semantics.md.
 #[test]
-fn the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost() {
+fn killed_leader_loses_no_acknowledged_write() {
     let cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let files = with_writers(&cluster, "file", |acknowledged| {
@@ -85,7 +85,7 @@ fn the_leader_is_killed_under_load_and_nothing_acknowledged_is_lost() {
 
 /// Proves S18, S21 of docs/semantics.md.
 #[test]
-fn a_storage_node_is_killed_and_catches_up_when_it_returns() {
+fn killed_storage_node_catches_up() {
     let mut cluster = Cluster::start().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();
     let files = with_writers(&cluster, "file", |acknowledged| {

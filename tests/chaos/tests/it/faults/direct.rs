@@ -183,7 +183,7 @@ fn shut_for_clients(cluster: &Cluster, node: &str) {
 /// Goal: a node that stops answering holds up a get for a bounded time, and it ends well. Method: one of three
 /// is stopped while a client that has found all of them reads.
 #[test]
-fn a_node_that_stops_answering_costs_a_moment_and_no_error() {
+fn unresponsive_node_causes_no_error() {
     let cluster = Cluster::start().unwrap();
     let work = cluster.work_dir().unwrap();
     cluster.coffer("alice", &["register", "alice"]).unwrap();

@@ -81,7 +81,7 @@ fn users(peers: &str) -> Vec<String> {
 /// Goal: a machine gives a file to who may read it, and stops when they may not any more; who is killed is soon gone. Method: a
 /// slow reader, so that most of the file is still to come when he is taken off the list.
 #[test]
-fn a_machine_serves_who_may_read_and_nobody_else() {
+fn peer_serves_only_authorised_readers() {
     let cluster = Cluster::start().unwrap();
     for user in ["alice", "bob", "carol"] {
         cluster.coffer(user, &["register", user]).unwrap();

@@ -16,6 +16,7 @@ use crate::metadata::verify::{KnownRecord, Principal, SharedRoot, Vault};
 use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
+use crate::util::boxed;
 
 /// Somebody who has access.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +72,7 @@ impl AccessGrant {
 
 impl Session {
     /// Who can open a file or directory, and by which list. The owner of a personal home comes first.
+    #[boxed]
     pub async fn access(&self, path: &RemotePath) -> Result<Vec<AccessGrant>, ClientError> {
         self.metadata.forget_shares();
         let place = self.place(path, nothing()).await?;
@@ -114,6 +116,7 @@ impl Session {
     }
 
     /// The user's role at a path, and whether the item itself is restricted.
+    #[boxed]
     pub async fn role_at(&self, path: &RemotePath) -> Result<(Option<Role>, bool), ClientError> {
         let place = self.place(path, nothing()).await?;
         if matches!(place, Place::Top | Place::Way(_)) {
@@ -129,6 +132,7 @@ impl Session {
     }
 
     /// What others have shared with the user.
+    #[boxed]
     pub async fn shared(&self) -> Result<Vec<SharedItem>, ClientError> {
         self.metadata.forget_shares();
         let roots = self.metadata.listed_roots().await?;
@@ -136,6 +140,7 @@ impl Session {
     }
 
     /// What another user can open, directly or through a group, of all that this user administers.
+    #[boxed]
     pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
         self.metadata.forget_shares();
         let user = self.metadata.meet(user).await?.id;
@@ -164,6 +169,7 @@ impl Session {
     }
 
     /// The shares that the user administers and that list other users, with their members.
+    #[boxed]
     pub async fn shared_by_me(&self) -> Result<Vec<(RemotePath, Vec<AccessGrant>)>, ClientError> {
         self.metadata.forget_shares();
         let mut shared = Vec::new();

@@ -75,7 +75,7 @@ impl Cluster {
         let (preview, apply) = (options(true), options(false));
         let planned = self.dry_run(session.copy_with(&source, &target, &preview, &Silent)).await;
         let planned = planned.map(|effects| self.announce(effects));
-        let mut copy = Box::pin(session.copy_with(&source, &target, &apply, &Silent));
+        let mut copy = session.copy_with(&source, &target, &apply, &Silent);
         let mut done = None;
         if let Some(meanwhile) = meanwhile
             && session.stat(&target).await.is_err()
