@@ -60,7 +60,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why a gateway could not start or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The descriptor file cannot be read.
     #[error("cannot read the cluster descriptor {}", path.display())]
     ReadDescriptor {
         /// The file.
@@ -69,19 +68,14 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The descriptor file is not a descriptor.
     #[error("the descriptor file is damaged")]
     Malformed(#[source] Malformed),
-    /// The descriptor does not check out.
     #[error("the descriptor is not valid")]
     Descriptor(#[source] DescriptorError),
-    /// The certificates cannot be used.
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
-    /// A member's address is not one.
     #[error("the descriptor contains an invalid address")]
     Address(#[from] ChannelError),
-    /// The address to listen on is taken or not ours.
     #[error("cannot listen on {address}")]
     Listen {
         /// The address.
@@ -90,13 +84,10 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// Calls cannot be watched.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// Our own description of the API cannot be served.
     #[error("the embedded API descriptor is damaged")]
     Reflection(#[source] tonic_reflection::server::Error),
-    /// The server failed.
     #[error("the server failed")]
     Serve(#[source] tonic::transport::Error),
 }

@@ -247,7 +247,6 @@ fn read_timing(timing: &Reader<'_>) -> Timing {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_service::config::{ConfigError, parse};
 

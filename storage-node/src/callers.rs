@@ -119,7 +119,6 @@ fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit,
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_service::grpc::status::{reason_of, retry_delay};
 

@@ -135,7 +135,6 @@ pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

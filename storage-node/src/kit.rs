@@ -1,5 +1,4 @@
 //! What the tests of this crate share.
-#![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 use std::sync::Arc;

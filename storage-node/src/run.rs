@@ -58,7 +58,6 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Why a storage node could not start or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The descriptor file cannot be read.
     #[error("cannot read the cluster descriptor {}", path.display())]
     ReadDescriptor {
         /// The file.
@@ -67,34 +66,25 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The descriptor file is not a descriptor.
     #[error("the descriptor file is damaged")]
     Malformed(#[source] Malformed),
-    /// The descriptor does not check out.
     #[error("the descriptor is not valid")]
     Descriptor(#[source] DescriptorError),
-    /// The volume cannot be used.
     #[error("cannot use the volume")]
     Identity(#[source] IdentityError),
-    /// The descriptor in force names other storage nodes.
     #[error(
         "this node ({0}) is not in the cluster descriptor: it was never added, was removed, or has the wrong \
          volume; check `data_dir`, or ask an administrator to add it"
     )]
     NotNamed(NodeId),
-    /// The descriptors on the volume cannot be used.
     #[error("cannot use the descriptors on the volume: {0}")]
     Descriptors(String),
-    /// The certificates cannot be used.
     #[error("cannot set up TLS")]
     Tls(#[source] TlsError),
-    /// The chunk store cannot be opened.
     #[error("cannot open the chunk store: {0}")]
     Store(String),
-    /// The chunk store is damaged, or another node's.
     #[error("the chunk store cannot be used: {0}")]
     Damaged(String),
-    /// The address to listen on is taken or not ours.
     #[error("cannot listen on {address}")]
     Listen {
         /// The address.
@@ -103,13 +93,10 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The join token cannot be used.
     #[error(transparent)]
     JoinToken(#[from] TokenError),
-    /// Calls cannot be watched.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// The server failed.
     #[error("the server failed")]
     Serve(#[source] tonic::transport::Error),
 }

@@ -7,7 +7,6 @@
 //! segments' disk ([`Platter`](crate::store::platter::Platter)), the clock, and how members agree: they
 //! have one log, and each has applied as much of it as it has. That members keep their promises about that
 //! log is what their own simulation shows (`metadata-raft/src/member/tests/simulation.rs`).
-#![allow(clippy::unwrap_used)]
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

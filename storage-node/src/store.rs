@@ -59,28 +59,20 @@ const JOB_BYTES: usize = 256;
 /// Why the store did not do what it was asked.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum StoreError {
-    /// An earlier write failed.
     #[error("this storage node's disk failed and it takes no writes until it is restarted: {0}")]
     Poisoned(Arc<str>),
-    /// There is no room for another segment.
     #[error("this storage node's disk is full")]
     Full,
-    /// The chunks that are kept take up what the node offers.
     #[error("this storage node's capacity is used up")]
     CapacityFull,
-    /// The process, or the system, has too many files open.
     #[error("this storage node cannot open any more files for now")]
     TooManyFiles,
-    /// What was written and synced is not what was read afterwards.
     #[error("this storage node's disk did not give back what was written to it")]
     NotReadBack,
-    /// The store is stopping.
     #[error("this storage node is stopping")]
     Stopping,
-    /// The disk failed, or the index on it, and no write is in doubt.
     #[error("the disk failed: {0}")]
     Disk(Arc<str>),
-    /// The folder does not hold what it should.
     #[error("the chunk store is damaged: {0}")]
     Damaged(Arc<str>),
 }

@@ -180,7 +180,6 @@ impl EnrolConfig {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::enrolment::Applicant;
     use coffer_service::config::parse;

@@ -45,22 +45,16 @@ const LIFE_LEFT_MIN: Duration = Duration::from_secs(60);
 /// Why a process cannot apply.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
-    /// The volume cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// There is no usable join token.
     #[error(transparent)]
     JoinToken(#[from] TokenError),
-    /// No key for a certificate can be made.
     #[error("cannot request a certificate")]
     Request(#[from] OneBoxError),
-    /// What is trusted cannot be read.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The authority's address is not one.
     #[error("invalid authority address")]
     Address(#[from] ChannelError),
-    /// A file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     Io {
         /// What was being done.
@@ -71,13 +65,10 @@ pub enum EnrolError {
         #[source]
         source: io::Error,
     },
-    /// Health cannot be served meanwhile.
     #[error("cannot serve the health endpoint")]
     Health(#[source] io::Error),
-    /// The process was told to stop before it got a certificate.
     #[error("stopped before the authority issued a certificate")]
     Stopped,
-    /// The authority will never give a certificate to this process as it is.
     #[error("the authority rejected the request: {why} ({reason})")]
     Refused {
         /// The stable reason.

@@ -30,7 +30,6 @@ const PRESENT_FOR: Duration = Duration::from_secs(20);
 /// Why records cannot be made, kept or taken up.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
-    /// A file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     Io {
         /// What was being done.
@@ -41,22 +40,17 @@ pub enum FoundingError {
         #[source]
         source: io::Error,
     },
-    /// A file is not what it should be.
     #[error("{} is damaged; restore it from a backup", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
     },
-    /// A descriptor does not check out.
     #[error("the descriptor failed verification")]
     Descriptor(#[from] DescriptorError),
-    /// No layout, or one that does not check out.
     #[error("the layout failed verification")]
     Layout(#[from] LayoutError),
-    /// Too many ids.
     #[error("certificates have been issued to more than {KEYS_MAX} server IDs")]
     TooManyKeys,
-    /// The system gave no randomness.
     #[error("cannot get random bytes from the system for a new cluster")]
     Random(#[source] getrandom::Error),
 }
@@ -330,7 +324,6 @@ fn read(path: &Path) -> Result<Option<Vec<u8>>, FoundingError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_join::token::JoinToken;
     use coffer_model::hash::Hash;

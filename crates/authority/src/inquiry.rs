@@ -24,28 +24,20 @@ const CHANNELS_MAX: usize = 128;
 /// Why an inquiry has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum InquiryError {
-    /// The authority's own certificate cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The cluster's first records cannot be read.
     #[error(transparent)]
     Records(#[from] FoundingError),
-    /// The authority does not know its cluster yet.
     #[error("the cluster has not been bootstrapped yet")]
     NoCluster,
-    /// The current descriptor is unknown.
     #[error("no majority of the metadata members is reachable")]
     NoMajority,
-    /// An address is invalid.
     #[error(transparent)]
     Address(#[from] ChannelError),
-    /// Nothing with a certificate for that host answers.
     #[error("unreachable: {0}")]
     Unreachable(String),
-    /// The node has joined, does not know yet whether it has, or describes itself wrongly.
     #[error("the storage node there is not waiting to be added")]
     NotWaiting,
-    /// A descriptor lists the node, or did.
     #[error("the volume there is or was in the cluster; a removed one must be emptied")]
     NotNew,
 }

@@ -63,7 +63,6 @@ impl NamesOf {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -52,19 +52,14 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 /// Why the authority could not start or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The authority's files cannot be used.
     #[error("cannot use the CA certificate or key")]
     Authority(#[from] OneBoxError),
-    /// The certificates cannot be used.
     #[error("cannot set up TLS")]
     Tls(#[from] TlsError),
-    /// There is no usable join token.
     #[error("cannot use the join token")]
     JoinToken(#[from] TokenError),
-    /// The volume cannot be used.
     #[error("cannot use the authority's volume")]
     Volume(#[source] IdentityError),
-    /// The administrator's key is missing, and there is no cluster yet.
     #[error(
         "cannot bootstrap the cluster without an administrator key: create one with `coffer admin new` and \
          set `administrator` to its directory ({})",
@@ -77,10 +72,8 @@ pub enum Error {
         #[source]
         source: IdentityError,
     },
-    /// The records cannot be used.
     #[error("cannot use the cluster's records")]
     Founding(#[from] FoundingError),
-    /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
@@ -89,7 +82,6 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// A file cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
         /// The file or folder.
@@ -98,7 +90,6 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// The address to listen on is taken or not ours.
     #[error("cannot listen on {address}")]
     Listen {
         /// The address.
@@ -107,10 +98,8 @@ pub enum Error {
         #[source]
         source: std::io::Error,
     },
-    /// Calls cannot be watched.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// The server failed.
     #[error("the server failed")]
     Serve(#[source] tonic::transport::Error),
 }
@@ -472,7 +461,6 @@ fn failed(error: &dyn fmt::Display) -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -8,10 +8,8 @@ use coffer_service::grpc::status::cause_of;
 /// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
-    /// The destination, or its settings in the environment, are invalid.
     #[error("{0}")]
     Destination(String),
-    /// The backup directory cannot be created or opened.
     #[error("cannot use the directory {}", path.display())]
     Directory {
         /// The directory.
@@ -20,7 +18,6 @@ pub enum BackupError {
         #[source]
         source: std::io::Error,
     },
-    /// The directory or the bucket failed.
     #[error("cannot {action} the backup: {why}")]
     Storage {
         /// What was being done.
@@ -28,10 +25,8 @@ pub enum BackupError {
         /// What the store said.
         why: String,
     },
-    /// There is no backup, or none that is early enough.
     #[error("{0}")]
     NotFound(String),
-    /// A file is truncated or altered.
     #[error("{file} is damaged: {why}")]
     Damaged {
         /// Its name.
@@ -39,15 +34,12 @@ pub enum BackupError {
         /// What is wrong.
         why: &'static str,
     },
-    /// A file has a format or a core version that this release does not support.
     #[error("{0} was written by a later release; upgrade Coffer")]
     Newer(String),
-    /// A file was not written with this cluster's login secret.
     #[error(
         "{0} is from another cluster, or forged: it does not match the login secret (`opaque_setup`)"
     )]
     Foreign(String),
-    /// A file was not encrypted to this key.
     #[error("wrong backup key: {file} is encrypted to {recipients}")]
     WrongKey {
         /// Its name.
@@ -55,7 +47,6 @@ pub enum BackupError {
         /// Its public keys.
         recipients: String,
     },
-    /// The changes of a set are usable only up to a time.
     #[error("{why}")]
     Incomplete {
         /// The log time of the last usable change.
@@ -63,7 +54,6 @@ pub enum BackupError {
         /// What is wrong after that.
         why: Box<Self>,
     },
-    /// Members or storage nodes failed or refused.
     #[error("{}", cause_of(.0))]
     Cluster(Box<tonic::Status>),
 }

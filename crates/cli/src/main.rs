@@ -122,7 +122,6 @@ fn allow_all_files() {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -1,6 +1,5 @@
 //! The engine against the real state machine: what it does when all is well, when things fail, and when
 //! the servers lie. Each lie must give a typed error and no byte of plaintext.
-#![allow(clippy::unwrap_used)]
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};

@@ -29,13 +29,10 @@ pub struct FileCipher(Zeroizing<[u8; 32]>);
 /// Why text is not the key that was expected. It never contains the text.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeyTextError {
-    /// A secret key in place of a public one.
     #[error("this is the secret key; pass the public key, which starts with `{PUBLIC_PREFIX}`")]
     IsSecret,
-    /// A public key in place of a secret one.
     #[error("this is the public key; pass the file that `coffer backup key` wrote")]
     IsPublic,
-    /// Anything else.
     #[error("not a key from `coffer backup key`, or it is mistyped or incomplete")]
     Invalid,
 }

@@ -172,5 +172,4 @@ pub(crate) fn open_message(
 const _: () = assert!(sealed_len(CHUNK_PLAINTEXT_BYTES_MAX) == SEALED_BYTES_MAX);
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -211,5 +211,4 @@ pub(crate) fn unframe<T: BorshDeserialize>(plaintext: &[u8]) -> Option<T> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -231,5 +231,4 @@ pub fn open_root_key(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -475,5 +475,4 @@ fn wraps_are_sound(wraps: &[KeyringWrap]) -> bool {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(crate) mod tests;

@@ -199,5 +199,4 @@ impl Ksf for Stretching {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 pub(crate) mod tests;

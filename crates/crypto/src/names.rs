@@ -98,5 +98,4 @@ fn unpadded(plaintext: &[u8]) -> Option<FileName> {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -33,7 +33,7 @@ fn padme(length: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used, clippy::print_stdout)]
+    #![allow(clippy::print_stdout)]
 
     use std::collections::{BTreeMap, BTreeSet};
     use std::path::{Path, PathBuf};

@@ -83,5 +83,4 @@ pub fn open_version(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

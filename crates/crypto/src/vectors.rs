@@ -1,6 +1,5 @@
 //! The vectors of `docs/formats/keys-and-sealing.md`: fixed inputs, expected bytes.
 //! `UPDATE_EXPECT=1` writes the file anew.
-#![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 

@@ -155,5 +155,4 @@ fn open(
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests;

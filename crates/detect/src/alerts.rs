@@ -112,19 +112,14 @@ pub struct Hit {
 /// Why a setting was not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AlertsError {
-    /// The ID is unknown.
     #[error("there is no such finding")]
     NoFinding,
-    /// Expecting these findings would hide every later change of that kind.
     #[error("findings of protection_lowered cannot be marked as expected")]
     NotExpectable,
-    /// The file is not a decoy.
     #[error("there is no such decoy")]
     NoDecoy,
-    /// A bound on decoys is reached.
     #[error("a home can have {DECOYS_PER_HOME} decoys, and a cluster {DECOYS_MAX}")]
     TooManyDecoys,
-    /// The bound on expectations is reached.
     #[error("at most {EXPECTATIONS_MAX} findings can be marked as expected")]
     TooManyExpectations,
 }

@@ -1,7 +1,5 @@
 //! The rules, on lines as members write them, in simulated time.
 
-#![allow(clippy::unwrap_used)]
-
 use serde_json::{Value, json};
 
 use crate::Severity::{Critical, Warning};

@@ -73,13 +73,11 @@ pub enum Newcomer {
 /// Why a newcomer does not get in, whatever comes.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The volume was the cluster's once.
     #[error(
         "this volume was removed from the cluster and holds no data that the cluster needs; start with an \
          empty volume"
     )]
     Dismissed,
-    /// The process was told to stop before it got in.
     #[error("stopped before joining the cluster")]
     Stopped,
 }

@@ -28,7 +28,6 @@ pub struct JoinToken(SigningKey);
 /// Why there is no join token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// The file cannot be read.
     #[error("cannot read the join token {}", path.display())]
     Read {
         /// The file.
@@ -37,12 +36,10 @@ pub enum TokenError {
         #[source]
         source: io::Error,
     },
-    /// It is something else, or was copied wrongly.
     #[error(
         "invalid join token: expected {PREFIX} followed by 72 hexadecimal digits with a valid checksum"
     )]
     Malformed,
-    /// The system gave no randomness.
     #[error("cannot get random bytes from the system for a join token")]
     Random(#[source] getrandom::Error),
 }
@@ -107,7 +104,6 @@ impl Signer for JoinToken {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

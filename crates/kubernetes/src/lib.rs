@@ -28,12 +28,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// Why a release is not prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    /// This is no pod with a service account's token, and there is no kubeconfig.
     #[error(
         "cannot find the Kubernetes API; run this in a pod with a mounted service account token"
     )]
     NoCluster(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The API refuses or does not answer.
     #[error("cannot list the {what} in this namespace through the Kubernetes API")]
     List {
         /// What was asked for.
@@ -42,10 +40,8 @@ pub enum PrepareError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The secret cannot be made or used.
     #[error(transparent)]
     Secret(#[from] SecretError),
-    /// The release would take something away.
     #[error(transparent)]
     Refused(#[from] Refusal),
 }

@@ -12,7 +12,6 @@ use zeroize::Zeroizing;
 /// Why a secret could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
-    /// The API refuses or does not answer.
     #[error("cannot {action} the secret {name} through the Kubernetes API")]
     Api {
         /// What was being done.
@@ -23,7 +22,6 @@ pub enum SecretError {
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// There is a secret of that name that lacks something.
     #[error(
         "the secret {name} exists but has no {missing}, and was left unchanged; add the missing keys, or \
          delete the secret if no cluster was ever bootstrapped with it"

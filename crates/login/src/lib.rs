@@ -36,7 +36,6 @@ const FINGERPRINT_FILE: &str = "login-fingerprint";
 /// Why the setup cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
-    /// The file cannot be read.
     #[error("cannot read the OPAQUE setup {}", path.display())]
     Read {
         /// The file.
@@ -45,7 +44,6 @@ pub enum SetupError {
         #[source]
         source: std::io::Error,
     },
-    /// The file is open to others.
     #[error("the OPAQUE setup {} is secret but has mode {mode:o}; set mode 0600", path.display())]
     Exposed {
         /// The file.
@@ -53,13 +51,11 @@ pub enum SetupError {
         /// Its mode.
         mode: u32,
     },
-    /// The file holds something else.
     #[error("{} is not an OPAQUE setup of version {VERSION}", path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
     },
-    /// The file is that of another cluster, or was made anew.
     #[error(
         "{} is not the OPAQUE setup that this member was created with, so every login would fail; restore the \
          file whose fingerprint is recorded in {}",
@@ -72,7 +68,6 @@ pub enum SetupError {
         /// Where the fingerprint of the right one is.
         fingerprint: PathBuf,
     },
-    /// The fingerprint cannot be read or written.
     #[error("cannot use {}", path.display())]
     Fingerprint {
         /// Its file.
@@ -283,7 +278,6 @@ impl Opaque {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

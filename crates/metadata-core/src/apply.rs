@@ -51,7 +51,6 @@ const ANSWERS_KEPT_MS: u64 = 60 * 60 * 1000;
 /// The replica cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
-    /// The store failed or holds bytes this software did not write.
     #[error(transparent)]
     Store(#[from] TableError),
     /// The group goes on to a version of the state machine that this software does not have. To go on

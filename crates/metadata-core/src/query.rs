@@ -73,28 +73,21 @@ pub const SUCCESSORS_MAX: usize = 64;
 /// Why a question was not answered.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] TableError),
-    /// The principal may not see it.
     #[error("not allowed")]
     Denied,
-    /// It does not exist.
     #[error("not found")]
     NotFound,
-    /// It is not a directory.
     #[error("not a directory")]
     NotADirectory,
-    /// That moment cannot be read.
     #[error("that moment cannot be read")]
     NoHistory {
         /// The revision from which on any can; none while the cluster is getting ready for it.
         since: Option<u64>,
     },
-    /// The file's content at that moment was purged.
     #[error("the content at that time was purged")]
     Purged,
-    /// The question makes no sense.
     #[error("{0}")]
     Invalid(&'static str),
 }

@@ -115,22 +115,16 @@ pub struct Bundle {
 /// Why a whole bundle was refused, before any of its ops.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum BundleRejection {
-    /// It does not decode, or breaks a limit.
     #[error("malformed bundle: {0}")]
     Malformed(String),
-    /// The signature is not by the key it names.
     #[error("the bundle's signature does not verify")]
     Signature,
-    /// For another cluster or suite.
     #[error("the bundle is for another cluster or suite")]
     Cluster,
-    /// Its time is over, or lies too far ahead.
     #[error("the bundle's time is over or too far ahead (log time {0:?})")]
     Expired(LogTime),
-    /// The session is unknown, closed, expired or somebody else's.
     #[error("the session is not open: log in again")]
     Session,
-    /// A vault record the author relied on is not the current one.
     #[error("a vault record changed in the meantime")]
     VaultChanged,
 }
@@ -214,16 +208,12 @@ pub struct ProvenOp {
 /// A proof that does not hold.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofFailure {
-    /// Does not decode.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The signature, the path or the cluster is wrong.
     #[error("the change is not signed by its author")]
     Forged,
-    /// Its author has signed an op of a kind that this version does not know.
     #[error("a change was made by a newer version of Coffer")]
     Newer,
-    /// The op does not set the object it was handed out for.
     #[error("the response does not match the request")]
     OtherObject,
 }
@@ -275,7 +265,6 @@ pub fn submission_hash(bytes: &[u8]) -> Hash {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use ed25519_dalek::{Signer as _, SigningKey};
 

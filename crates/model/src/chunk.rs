@@ -32,7 +32,6 @@ pub const SEALED_BYTES_MAX: usize = 56 + 64 * (16_384 + 16) + 16;
 /// Bytes that are not the chunk they were asked for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
-    /// The bytes hash to something else.
     #[error("chunk {expected} does not match its id: the bytes are those of {found}")]
     Mismatch {
         /// The id that was asked for.
@@ -40,7 +39,6 @@ pub enum ChunkError {
         /// The id of the bytes that came.
         found: ChunkId,
     },
-    /// More bytes than any sealed chunk has.
     #[error("a sealed chunk has at most {SEALED_BYTES_MAX} bytes, this one {0}")]
     TooLarge(usize),
 }

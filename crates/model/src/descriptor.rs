@@ -111,13 +111,10 @@ pub struct Descriptor {
 /// Why a descriptor was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DescriptorError {
-    /// Not a descriptor at all.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Too few signatures of administrators.
     #[error("the cluster descriptor is not signed by its administrators")]
     Signature,
-    /// Not the cluster that was pinned.
     #[error("this is cluster {found}, not the pinned cluster {pinned}")]
     OtherCluster {
         /// The cluster the caller has pinned.
@@ -125,13 +122,10 @@ pub enum DescriptorError {
         /// The cluster that answered.
         found: ClusterId,
     },
-    /// A suite this version does not know.
     #[error("the cluster uses cipher suite {0}, which this release does not support")]
     Suite(u16),
-    /// It does not follow the one before.
     #[error("the descriptor is not a valid successor of the previous one: {0}")]
     NotNext(&'static str),
-    /// The join token has signed what the standing policy does not allow.
     #[error("the descriptor is not a valid automatic replacement: {0}")]
     NotReplacement(&'static str),
 }

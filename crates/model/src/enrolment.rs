@@ -64,7 +64,6 @@ pub struct Statement {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
     use crate::encoding::{decode, encode};

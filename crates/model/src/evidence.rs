@@ -55,19 +55,14 @@ pub struct Dispute {
 /// Why a file is not evidence.
 #[derive(Debug, thiserror::Error)]
 pub enum EvidenceError {
-    /// It does not start as evidence does.
     #[error("it is not an evidence file")]
     NotEvidence,
-    /// It cannot be decoded.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Its descriptors are invalid.
     #[error("invalid descriptor: {0}")]
     Descriptor(#[from] DescriptorError),
-    /// A signature or hash does not match.
     #[error("a statement in it is not signed by a member of the cluster")]
     Unsigned,
-    /// Nobody disagrees.
     #[error("the statements in it do not contradict each other")]
     NoContradiction,
 }

@@ -57,16 +57,12 @@ pub struct Layout {
 /// A layout that contradicts itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
-    /// Not a layout at all.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The signature is not by an administrator.
     #[error("the layout is not signed by an administrator of this cluster")]
     Signature,
-    /// Sizes or indices do not fit.
     #[error("inconsistent layout: {0}")]
     Inconsistent(&'static str),
-    /// It puts a storage node in the place of another that no descriptor put there.
     #[error("the layout replaces storage node {0}, but no descriptor does")]
     NotReplaced(NodeId),
 }

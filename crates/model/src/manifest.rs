@@ -63,19 +63,14 @@ pub type Root = Option<Hash>;
 /// Why a manifest could not be read or changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// A page that is not in its one canonical form.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// A page that a parent names is not there.
     #[error("manifest page {0} is missing")]
     MissingPage(Hash),
-    /// A page of the wrong kind or shape for its place.
     #[error("manifest page {0} does not belong where it is named")]
     Misplaced(Hash),
-    /// Changes out of order, twice, beyond the end, or too many.
     #[error("the changed slots are not ascending, or lie beyond the end, or are too many")]
     Changes,
-    /// More slots than a file may have.
     #[error("a file has at most {SLOTS_MAX} slots")]
     TooLong,
 }

@@ -16,33 +16,24 @@ pub const PATH_DEPTH_MAX: usize = 256;
 /// Why a name was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
-    /// No bytes at all.
     #[error("a name cannot be empty")]
     Empty,
-    /// More than 255 bytes.
     #[error("a name has at most {NAME_BYTES_MAX} bytes of UTF-8, this one {0}")]
     TooLong(usize),
-    /// Not UTF-8.
     #[error("a name must be valid UTF-8")]
     NotUtf8,
-    /// `.` or `..`.
     #[error("`.` and `..` are not names")]
     Dots,
-    /// A slash inside a name.
     #[error("a name cannot contain `/`")]
     Slash,
-    /// The character that ends a name for the operating system.
     #[error("a name cannot contain the character NUL")]
     Nul,
-    /// A user or group name outside its alphabet.
     #[error(
         "a user name has 2 to 32 lower-case letters, digits, `.`, `_` or `-` and starts with a letter or digit"
     )]
     UserName,
-    /// A path that does not start with `/`.
     #[error("a remote path is absolute: /user/folder/file")]
     NotAbsolute,
-    /// More components than the depth bound.
     #[error("a path has at most {PATH_DEPTH_MAX} components")]
     TooDeep,
 }
@@ -245,7 +236,6 @@ impl fmt::Display for RemotePath {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -462,109 +462,74 @@ pub struct Outcome {
 /// The rule of its kind that a change breaks. The numbers are part of the log format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum Rule {
-    /// A new user replaces nothing.
     #[error("a new user replaces nothing")]
     UserIsNew,
-    /// The first keyring has epoch 1.
     #[error("the first keyring has epoch 1")]
     FirstEpoch,
-    /// Vault and attributes belong to the home's root.
     #[error("vault and attributes belong to the home's root")]
     HomeRoot,
-    /// A new home has its user as its one member.
     #[error("a new home has its user as its one member")]
     HomeMembers,
-    /// Only keyring and login record change, and the epoch rises by one.
     #[error("only keyring and login record change, and the epoch rises by one")]
     OnlyKeysChange,
-    /// An open session is named by its certificate.
     #[error("an open session is named by its certificate")]
     SessionName,
-    /// A session is opened once.
     #[error("a session is opened once")]
     SessionOnce,
-    /// A session lasts at most 12 hours from now.
     #[error("a session lasts at most 12 hours from now")]
     SessionTimes,
-    /// Closing a session changes nothing else.
     #[error("closing a session changes nothing else")]
     SessionClosing,
-    /// A new name is live and adopts nothing.
     #[error("a new name is live and adopts nothing")]
     NewEntry,
-    /// Files and symlinks have content, directories have none.
     #[error("files and symlinks have content, directories have none")]
     ContentOfKind,
-    /// Name, attributes and content belong to one inode.
     #[error("name, attributes and content belong to one inode")]
     OneInode,
-    /// A partial version keeps its class and directory.
     #[error("a partial version keeps its class and directory")]
     StagedShape,
-    /// The first part starts anew, each next at the one before.
     #[error("the first part starts anew, each next at the one before")]
     StagedBase,
-    /// A rename needs two names.
     #[error("a rename needs two names")]
     TwoNames,
-    /// The old name becomes a tombstone that says where it went.
     #[error("the old name becomes a tombstone that says where it went")]
     MovedTombstone,
-    /// The new name points at what the old one did.
     #[error("the new name points at what the old one did")]
     MovedEntry,
-    /// A tombstone keeps everything but the state.
     #[error("a tombstone keeps everything but the state")]
     Tombstone,
-    /// What is restored is live.
     #[error("what is restored is live")]
     RestoredIsLive,
-    /// Only what is deleted can be restored, as what it was.
     #[error("only what is deleted can be restored, as what it was")]
     RestoredWasDeleted,
-    /// Versions are counted one by one.
     #[error("versions are counted one by one")]
     NextVersion,
-    /// A restored version is the one it brings back, unchanged.
     #[error("a restored version is the one it brings back, unchanged")]
     RestoredVersion,
-    /// A wrapped key has 1 to 256 bytes.
     #[error("a wrapped key has 1 to 256 bytes")]
     WrapLength,
-    /// This version knows files, directories and symlinks.
     #[error("this version knows files, directories and symlinks")]
     KindKnown,
-    /// A vault has 1 to 1024 members, ascending.
     #[error("a vault has 1 to 1024 members, ascending")]
     VaultMembers,
-    /// A sealed key has at most 256 bytes.
     #[error("a sealed key has at most 256 bytes")]
     SealedKeyLength,
-    /// A session seals its own keys, of a user in gateway custody.
     #[error("a session seals its own keys, of a user in gateway custody")]
     SealedSession,
-    /// An op of a later version of the state machine than is in force.
     #[error("the cluster's members do not all understand this change yet")]
     LaterVersion,
-    /// An access record keeps what is fixed, and lists whom it must.
     #[error("an access record keeps what is fixed, and lists whom it must")]
     AccessRecord,
-    /// A key is renewed where somebody has lost access who knows it.
     #[error("a key is renewed where somebody has lost access who knows it")]
     NothingToRenew,
-    /// A new key has the next generation, and seals the one before.
     #[error("a new key has the next generation, and seals the one before")]
     NextKey,
-    /// A group has users as members, for good, and an administrator.
     #[error("a group has users as members, for good, and an administrator")]
     GroupMembers,
-    /// New keys of a user come with a new key of the home, 16 times at most.
     #[error("new keys of a user come with a new key of the home, 16 times at most")]
     UserRenewal,
-    /// A retention rule has at most 8 steps.
     #[error("a retention rule has at most 8 steps")]
     RetentionSteps,
-    /// A home has at most 256 pending purge requests.
     #[error("a home can have at most 256 pending purge requests")]
     PendingPurges,
 }
@@ -613,7 +578,6 @@ impl Rule {
 /// Why an op was refused. The numbers are part of the log format.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum Rejection {
-    /// An object does not hold the expected leaf.
     #[error("{object:?} changed in the meantime")]
     Conflict {
         /// Which object.
@@ -621,61 +585,42 @@ pub enum Rejection {
         /// What it holds.
         current: Option<LeafHash>,
     },
-    /// What the op builds on is not there, or deleted.
     #[error("the file or directory does not exist")]
     NotFound,
-    /// The principal's role does not allow it.
     #[error("not allowed")]
     Denied,
-    /// A parent is not a directory.
     #[error("not a directory")]
     NotADirectory,
-    /// A directory where a file was meant.
     #[error("is a directory")]
     IsADirectory,
-    /// A directory that should have been empty.
     #[error("the directory is not empty")]
     NotEmpty,
-    /// A directory below itself.
     #[error("a directory cannot be moved into itself")]
     IntoItself,
-    /// From one home to another.
     #[error("a rename cannot leave its home; copy instead")]
     CrossHome,
-    /// Too deep a tree.
     #[error("the path is too deep")]
     TooDeep,
-    /// Chunks may be gone: the commit came after its receipts' time.
     #[error("the chunk receipts have run out; ask the storage nodes again")]
     ReceiptsExpired,
-    /// The manifest does not lead to the signed root, or its base is not there.
     #[error("the changed slots do not lead to the signed manifest root")]
     Manifest,
-    /// A detached payload is missing, too large, or not the one the leaf names.
     #[error("a payload is missing or is not the one that was signed")]
     Payload,
-    /// The leaf breaks a rule of its kind.
     #[error("invalid change: {0}")]
     Invalid(Rule),
-    /// The name of a user is taken for ever.
     #[error("the name is taken")]
     NameTaken,
-    /// The inode id is in use.
     #[error("the inode exists already")]
     InodeExists,
-    /// Registration needs an invite here.
     #[error("registration needs an invite")]
     InviteRequired,
-    /// The home's quota is used up.
     #[error("the quota of the home is used up")]
     QuotaExceeded,
-    /// The author did not name the access record that counts there now.
     #[error("the access list changed in the meantime")]
     AccessChanged,
-    /// Somebody has lost access who knows the keys there: they have to be renewed first.
     #[error("the keys there have to be renewed first")]
     KeysStale,
-    /// What lies below has an access list that keeps others out.
     #[error("something in it is restricted: only the owner of the home may remove or move it")]
     Restricted,
 }

@@ -109,18 +109,14 @@ impl Review {
 /// Why a proposal cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposalError {
-    /// Something else than a proposal.
     #[error("invalid proposal: {0}")]
     NotAProposal(&'static str),
-    /// Made by a later version of the program.
     #[error(
         "the proposal has format version {0}, but this release supports only version {VERSION}"
     )]
     UnknownVersion(u16),
-    /// It does not decode.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Made for another cluster.
     #[error("the proposal is for cluster {found}, not for {expected}")]
     OtherCluster {
         /// The cluster that was asked.
@@ -128,10 +124,8 @@ pub enum ProposalError {
         /// The cluster it is for.
         found: ClusterId,
     },
-    /// It has been carried out.
     #[error("the proposal has already been applied")]
     InForce,
-    /// Something else was changed since it was made.
     #[error(
         "the proposal is stale: it would create {what} {number}, but the current one is {now}; create a new proposal"
     )]
@@ -143,28 +137,23 @@ pub enum ProposalError {
         /// The number in force.
         now: u64,
     },
-    /// No cluster would take it.
     #[error("the cluster would reject this proposal: {0}")]
     Refused(&'static str),
-    /// A key that has signed it already.
     #[error("administrator {key} has already signed; a different administrator must sign")]
     SignedAlready {
         /// The key.
         key: PublicKey,
     },
-    /// A key that is no administrator's.
     #[error("{key} is not an administrator key of this cluster")]
     NotAnAdministrator {
         /// The key.
         key: PublicKey,
     },
-    /// A signature that is over something else.
     #[error("the signature of {key} does not match this proposal")]
     OtherBytes {
         /// The key.
         key: PublicKey,
     },
-    /// Not enough administrators have signed it.
     #[error(
         "{signed} of {quorum} administrators have signed; collect the remaining signatures first"
     )]
@@ -174,7 +163,6 @@ pub enum ProposalError {
         /// How many have to.
         quorum: u8,
     },
-    /// There is no room for another signature.
     #[error("a proposal can have at most {SIGNATURES_MAX} signatures")]
     TooManySignatures,
 }

@@ -53,10 +53,8 @@ pub struct Receipt {
 /// Why a receipt was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptError {
-    /// Not a receipt at all.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Not signed by the storage node it names, or not covering this shard.
     #[error("the receipt does not prove that a storage node of this cluster holds the chunk")]
     Forged,
 }

@@ -117,16 +117,12 @@ pub const SERVER_TIME: &str = "server_unix_ms";
 /// Why a proof was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
-    /// Not a proof at all.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// The signature is not by the key it names.
     #[error(transparent)]
     Signature(#[from] BadSignature),
-    /// Meant for another cluster.
     #[error("the session proof is for another cluster")]
     Audience,
-    /// Its time is over, or lies too far ahead, by the clock of who checks it.
     #[error(
         "the session proof is outside the allowed time window; check the client and server clocks"
     )]

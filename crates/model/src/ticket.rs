@@ -50,19 +50,14 @@ pub struct Ticket {
 /// Why a ticket was refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TicketError {
-    /// Not a ticket at all.
     #[error(transparent)]
     Malformed(#[from] Malformed),
-    /// Signed by nobody this node knows, or not by the member it names.
     #[error("the ticket was not signed by a metadata member of this cluster")]
     Forged,
-    /// Its time is over, or lies too far ahead.
     #[error("the ticket has expired")]
     Expired,
-    /// Another session's ticket, or another cluster's.
     #[error("the ticket belongs to another session or cluster")]
     Foreign,
-    /// It allows something else.
     #[error("the ticket does not allow this operation")]
     NotAllowed,
 }

@@ -11,10 +11,8 @@ use fuser::Errno;
 /// Why a directory could not be mounted, or was not unmounted cleanly.
 #[derive(Debug, thiserror::Error)]
 pub enum MountError {
-    /// The remote directory cannot be opened.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The local directory cannot be used.
     #[error("cannot mount at {}: {why}", one_line(&dir.to_string_lossy()))]
     MountPoint {
         /// The directory.
@@ -22,10 +20,8 @@ pub enum MountError {
         /// The cause and its fix.
         why: String,
     },
-    /// The connection to the kernel failed.
     #[error("the FUSE session failed")]
     Fuse(#[source] io::Error),
-    /// Changes were discarded, or could not be stored at the end.
     #[error("changes to these files were not stored: {}", files.join(", "))]
     Unstored {
         /// Their remote paths.

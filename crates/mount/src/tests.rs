@@ -1,5 +1,4 @@
 //! Mounts on the in-memory cluster, without FUSE. [`Machine`] makes the requests that the kernel would.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Duration;

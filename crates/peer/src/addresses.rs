@@ -29,7 +29,6 @@ fn chosen(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> 
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

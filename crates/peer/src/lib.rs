@@ -77,10 +77,8 @@ pub struct PeerOptions {
 /// Why a machine cannot take part.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// The cluster refused.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// Its folder cannot be used.
     #[error("cannot use {}", path.display())]
     Folder {
         /// The folder.
@@ -89,16 +87,12 @@ pub enum PeerError {
         #[source]
         source: io::Error,
     },
-    /// Another process does the same for this user.
     #[error("a peer is already running for this user")]
     Running,
-    /// No certificate can be made.
     #[error(transparent)]
     Certificate(#[from] OneBoxError),
-    /// TLS cannot be set up.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// It cannot be reached.
     #[error("cannot listen on {address}")]
     Listen {
         /// Where.
@@ -107,7 +101,6 @@ pub enum PeerError {
         #[source]
         source: io::Error,
     },
-    /// The server ended.
     #[error("the peer's server stopped")]
     Serve(#[source] tonic::transport::Error),
 }

@@ -1,5 +1,4 @@
 //! What is taken, what is enough, and what is told.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Mutex;
 

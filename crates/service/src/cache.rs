@@ -176,7 +176,6 @@ impl<K: Hash + Eq + Clone, V: Clone> Generations<K, V> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -50,7 +50,6 @@ const LEVEL: &str = "__";
 /// Why there is no configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
     #[error("cannot read configuration file {}", path.display())]
     Read {
         /// The file.
@@ -59,13 +58,11 @@ pub enum ConfigError {
         #[source]
         source: io::Error,
     },
-    /// The file is not TOML, so nothing more can be said about it.
     #[error("the configuration is not valid TOML: {reason}")]
     Syntax {
         /// Line, column and what is wrong there.
         reason: String,
     },
-    /// The file can be read, but not everything in it is right.
     #[error(transparent)]
     Faults(#[from] ConfigFaults),
 }

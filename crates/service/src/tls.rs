@@ -42,7 +42,6 @@ const PEM_BYTES_MAX: u64 = 1 << 20;
 /// Why TLS cannot be set up. Every fault names its file.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
@@ -51,7 +50,6 @@ pub enum TlsError {
         #[source]
         source: io::Error,
     },
-    /// A file is not PEM.
     #[error("{} is not a valid PEM file", path.display())]
     NotPem {
         /// The file.
@@ -60,7 +58,6 @@ pub enum TlsError {
         #[source]
         source: rustls::pki_types::pem::Error,
     },
-    /// A file that should hold a certificate or key holds none.
     #[error("{} contains no {what}", path.display())]
     Empty {
         /// The file.
@@ -68,7 +65,6 @@ pub enum TlsError {
         /// What was looked for.
         what: &'static str,
     },
-    /// A certificate cannot serve as an authority.
     #[error("{origin} contains a certificate that is not a valid CA certificate")]
     Authority {
         /// The file, or what else the certificate came from.
@@ -77,7 +73,6 @@ pub enum TlsError {
         #[source]
         source: rustls::Error,
     },
-    /// Certificate and key cannot be used together.
     #[error("cannot use certificate {} with key {}", certificate.display(), key.display())]
     Pair {
         /// The certificate's file.
@@ -88,7 +83,6 @@ pub enum TlsError {
         #[source]
         source: rustls::Error,
     },
-    /// No verifier can be made of the authority.
     #[error("cannot verify client certificates with {}", path.display())]
     Verifier {
         /// The authority's file.
@@ -97,7 +91,6 @@ pub enum TlsError {
         #[source]
         source: rustls::client::VerifierBuilderError,
     },
-    /// The cryptography library does not do TLS 1.3.
     #[error("the cryptography library does not support TLS 1.3")]
     Provider(#[source] rustls::Error),
 }

@@ -234,7 +234,6 @@ impl State {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::hash::Hash;
     use coffer_model::id::ClusterId;

@@ -31,7 +31,6 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Why the signed records cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum GroupError {
-    /// A file cannot be read.
     #[error("cannot read {}", path.display())]
     Read {
         /// The file.
@@ -40,7 +39,6 @@ pub enum GroupError {
         #[source]
         source: std::io::Error,
     },
-    /// The descriptor file holds something else.
     #[error("{} is not a signed descriptor", path.display())]
     Malformed {
         /// The file.
@@ -49,7 +47,6 @@ pub enum GroupError {
         #[source]
         source: Malformed,
     },
-    /// The descriptor is refused.
     #[error("invalid descriptor {}", path.display())]
     Descriptor {
         /// The file.
@@ -58,7 +55,6 @@ pub enum GroupError {
         #[source]
         source: DescriptorError,
     },
-    /// The layout is refused.
     #[error("invalid layout {}", path.display())]
     Layout {
         /// The file.
@@ -67,7 +63,6 @@ pub enum GroupError {
         #[source]
         source: LayoutError,
     },
-    /// This process is not in the descriptor.
     #[error(
         "member {member} with key {key} is not in the descriptor; mount an existing member's volume, or ask \
          an administrator to add this member"

@@ -123,7 +123,6 @@ impl Nodes {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -20,25 +20,18 @@ use crate::storage::store::StoreError;
 /// Why a member did not start, or ended.
 #[derive(Debug, thiserror::Error)]
 pub enum MemberError {
-    /// The signed records cannot be used.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The volume cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The store cannot be used, or failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A restored volume cannot be used.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The secrets for login cannot be used.
     #[error(transparent)]
     Setup(#[from] SetupError),
-    /// The certificates cannot be used.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// The certificate is somebody else's.
     #[error(
         "the certificate {} does not belong to this member: it must be issued to {expected}",
         path.display()
@@ -49,10 +42,8 @@ pub enum MemberError {
         /// What it has to say.
         expected: ProcessId,
     },
-    /// A member's address in the descriptor is not one.
     #[error("the descriptor contains an invalid address")]
     Address(#[from] ChannelError),
-    /// The volume was in use, and its store is gone.
     #[error(
         "{} is missing, but this volume was a member of cluster {cluster}; its Raft state is lost. Replace \
          the member with one on an empty volume (`coffer member replace`)",
@@ -64,10 +55,8 @@ pub enum MemberError {
         /// The cluster the volume belongs to.
         cluster: coffer_model::id::ClusterId,
     },
-    /// The join token cannot be used.
     #[error(transparent)]
     JoinToken(#[from] TokenError),
-    /// The descriptors that name this member cannot be kept.
     #[error("cannot write {}", path.display())]
     KeepDescriptors {
         /// Where.
@@ -76,7 +65,6 @@ pub enum MemberError {
         #[source]
         source: io::Error,
     },
-    /// The address cannot be listened on.
     #[error("cannot listen on {address}")]
     Listen {
         /// The address.
@@ -85,19 +73,15 @@ pub enum MemberError {
         #[source]
         source: io::Error,
     },
-    /// Raft did not start, or stopped.
     #[error("Raft stopped: {0}")]
     Raft(String),
-    /// Calls cannot be watched.
     #[error(transparent)]
     Watch(#[from] WatchError),
-    /// An administrator has taken this member out of the cluster.
     #[error("member {member} was removed from the cluster, and its volume cannot rejoin")]
     Dismissed {
         /// This member.
         member: MemberId,
     },
-    /// The other members have followed another log.
     #[error(
         "the log of member {member} has diverged from the majority's: a volume was restored from an old copy, \
          or the cluster was bootstrapped again. If the majority is correct, give this member an empty volume \
@@ -107,10 +91,8 @@ pub enum MemberError {
         /// This member.
         member: MemberId,
     },
-    /// The server failed.
     #[error("the gRPC server failed")]
     Server(#[source] tonic::transport::Error),
-    /// A task of the member panicked.
     #[error("the member stopped: {0}")]
     Task(String),
 }

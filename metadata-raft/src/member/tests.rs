@@ -1,5 +1,4 @@
 //! Members in one process, over real connections with certificates on both sides.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -104,7 +104,6 @@ impl Appends {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use std::sync::{Arc, Mutex};
 

@@ -34,16 +34,12 @@ use crate::storage::types::Entry;
 /// Why a restore failed. The volume's store is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum RestoreError {
-    /// The volume cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The configured records cannot be used.
     #[error(transparent)]
     Group(#[from] GroupError),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A file cannot be written.
     #[error("cannot write {}", path.display())]
     Write {
         /// The file or directory.
@@ -52,10 +48,8 @@ pub enum RestoreError {
         #[source]
         source: io::Error,
     },
-    /// The records do not lead to the state that the backup describes.
     #[error("the backup cannot be restored: {0}")]
     Invalid(String),
-    /// The backup is of another cluster than the configuration.
     #[error(
         "the backup is of cluster {found}, but this member is configured for cluster {expected}"
     )]
@@ -65,13 +59,10 @@ pub enum RestoreError {
         /// The backup's.
         found: ClusterId,
     },
-    /// A backup is restored only under a new identity, or the old volume could return and win an election.
     #[error("the volume {} is or was a member's; restore the backup to a new, empty volume", .0.display())]
     NotEmpty(PathBuf),
-    /// There is nothing to continue from.
     #[error("the volume {} holds no metadata; to restore a backup, pass --from", .0.display())]
     Empty(PathBuf),
-    /// The member's address is not known.
     #[error(
         "cannot tell at which address other servers reach this member; pass --address HOST:PORT"
     )]

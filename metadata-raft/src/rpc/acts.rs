@@ -272,7 +272,6 @@ pub(crate) fn grouped(acts: Vec<Act>) -> Vec<Act> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use std::collections::BTreeSet;
 

@@ -427,7 +427,6 @@ impl Attempts {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

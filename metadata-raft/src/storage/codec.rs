@@ -304,7 +304,6 @@ pub(crate) fn decode_vote_answer(bytes: &[u8]) -> Result<VoteResponse<u64>, Malf
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_metadata_core::Command;
     use coffer_model::log::SystemOp;

@@ -43,25 +43,19 @@ pub(crate) enum SnapshotData {
 /// Why a snapshot is not taken.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SnapshotError {
-    /// The sender's version is not known here.
     #[error("unsupported snapshot version {0}")]
     Version(u8),
-    /// Its state is of a later version of the state machine than this program has.
     #[error(
         "the snapshot has core version {0}, but this member supports versions up to {CORE_VERSION_MAX}; \
          upgrade this member"
     )]
     LaterState(u32),
-    /// It is of another cluster.
     #[error("the snapshot belongs to cluster {0}")]
     Foreign(ClusterId),
-    /// A message is not what it should be.
     #[error("cannot parse a snapshot message")]
     Malformed(#[source] Malformed),
-    /// The messages do not go together.
     #[error("the snapshot is damaged: {0}")]
     Damaged(&'static str),
-    /// It could not be written down.
     #[error(transparent)]
     Store(#[from] StoreError),
 }

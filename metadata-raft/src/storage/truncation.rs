@@ -274,7 +274,6 @@ impl Truncation {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -1,5 +1,4 @@
 //! Tests of what a node takes up of what members say, and of what it knows after a restart.
-#![allow(clippy::unwrap_used)]
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
 //! Tests of which segments are compacted, and that nothing is lost by it.
-#![allow(clippy::unwrap_used)]
 
 mod full;
 

@@ -1,6 +1,5 @@
 //! Tests of what is made of a member's rows. Proofs and whole sweeps are tested with whole nodes, in
 //! `run/tests.rs`.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
 //! Tests of what is asked of whom. The loop itself is tested with whole nodes, in `run/tests.rs`.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,5 @@
 //! Tests of what is made of members' releases. That nothing promised is forgotten is tested in
 //! `store/tests/forgetting.rs`, forgetting by whole nodes in `run/tests.rs`.
-#![allow(clippy::unwrap_used)]
 
 use coffer_model::encoding::encode;
 use coffer_model::id::MemberId;

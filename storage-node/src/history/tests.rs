@@ -1,6 +1,5 @@
 //! What answers about the log mean. Whole nodes meet members that went back in `run/tests.rs`, and with faults of all
 //! kinds in the simulation.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::kit::{START, chunk, open};

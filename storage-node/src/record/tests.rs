@@ -1,5 +1,4 @@
 //! The page docs/formats/segments.md is what is written and read.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

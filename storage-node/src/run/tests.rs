@@ -1,5 +1,4 @@
 //! Whole nodes over TLS, with a metadata member that says what a test tells it to.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,6 +1,5 @@
 //! Tests of how fast scrubbing goes, and of where it goes on. What it does about damage is tested in
 //! `store/tests.rs`, and with whole nodes in `run/tests.rs`.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use coffer_model::chunk::SealedChunk;

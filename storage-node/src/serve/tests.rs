@@ -1,5 +1,4 @@
 //! Tests of the services, called as tonic calls them: who is let in, what is refused and how.
-#![allow(clippy::unwrap_used)]
 
 use coffer_model::chunk::ShardKey;
 use coffer_model::encoding::encode;

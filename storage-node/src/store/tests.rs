@@ -1,5 +1,4 @@
 //! Tests of the store: on real files, and on a disk that fails.
-#![allow(clippy::unwrap_used)]
 
 mod files;
 mod forgetting;

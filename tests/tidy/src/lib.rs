@@ -1,7 +1,6 @@
 //! Rules of the repository that no compiler checks. It has no dependencies, so it runs before anything else is built.
 
 #![cfg(test)]
-#![allow(clippy::unwrap_used)]
 
 mod configuration;
 mod crates;

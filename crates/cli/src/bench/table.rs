@@ -272,7 +272,6 @@ pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

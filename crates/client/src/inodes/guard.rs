@@ -18,15 +18,12 @@ use crate::util::boxed;
 /// Why a program must not remove or move a name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccessRisk {
-    /// Whatever takes the item's place would not have its access list.
     #[error(
         "{0} has its own access list; use `coffer mv` or `coffer rm`, and edit such a file in place"
     )]
     EndsList(RemotePath),
-    /// More users could read the item at its destination.
     #[error("{0} is restricted, and more users could read it at its destination; use `coffer mv`")]
     EndsRestriction(RemotePath),
-    /// A copy in another home would have none of the item's access lists.
     #[error(
         "{0} is shared or restricted, and its access list cannot move to another home; use `coffer cp` and `coffer rm`"
     )]

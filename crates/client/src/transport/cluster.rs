@@ -366,7 +366,6 @@ impl Transport for ClusterTransport {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -503,7 +503,6 @@ fn parsed(ids: &[Bytes]) -> Option<Vec<ChunkId>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::layout::Layout;
 

@@ -262,7 +262,6 @@ fn parse(path: &std::path::Path, bytes: &[u8]) -> Result<Pinned, ClientError> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -234,7 +234,6 @@ pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) ->
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_service::tls::client_config_without_certificate;
 

@@ -35,70 +35,58 @@ const OUT_OF_SPACE: &str = "the cluster is out of space";
 /// Why an operation did not happen, or was stopped.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
-    /// There is no such file, directory, version or user.
     #[error("{what} does not exist")]
     NotFound {
         /// What was looked for.
         what: String,
     },
-    /// An item existed at the time that is read, but its version or attributes of that time were purged.
     #[error("the state of an item at that time was purged; `coffer versions` lists what is kept")]
     Purged,
-    /// There is no user or group with this name.
     #[error("the user {name} does not exist")]
     UnknownUser {
         /// The name.
         name: String,
     },
-    /// The name is in use.
     #[error("{what} already exists")]
     Exists {
         /// What is in the way.
         what: String,
     },
-    /// Somebody else changed it meanwhile.
     #[error("{what} was modified concurrently; check its current state and try again")]
     Conflict {
         /// What was changed.
         what: String,
     },
-    /// The user's role does not allow it.
     #[error("permission denied: {what}")]
     Denied {
         /// What was asked for.
         what: String,
     },
-    /// A directory that has content.
     #[error("{what} is not empty; empty it first or remove it recursively")]
     NotEmpty {
         /// The directory.
         what: String,
     },
-    /// A directory where a file was meant.
     #[error("{what} is a directory")]
     IsADirectory {
         /// The directory.
         what: String,
     },
-    /// A home, or all of them.
     #[error("cannot move or remove home directory {what}; move or remove its contents instead")]
     IsAHome {
         /// Which.
         what: String,
     },
-    /// Something else where a directory was meant.
     #[error("{what} is not a directory")]
     NotADirectory {
         /// What is no directory.
         what: String,
     },
-    /// Something else where a file was meant.
     #[error("{what} is not a regular file")]
     NotAFile {
         /// What is no file.
         what: String,
     },
-    /// A name or path that cannot be one.
     #[error("invalid name {name:?}: {why}")]
     InvalidName {
         /// The name as it was given.
@@ -106,13 +94,11 @@ pub enum ClientError {
         /// What is wrong with it.
         why: NameError,
     },
-    /// An argument that makes no sense.
     #[error("{what}")]
     Invalid {
         /// What is wrong.
         what: String,
     },
-    /// An argument that breaks a fixed rule. It contains no user data, so a gateway can pass it on.
     #[error("`{field}` {rule}")]
     InvalidArgument {
         /// The argument's name in the API.
@@ -120,80 +106,62 @@ pub enum ClientError {
         /// The rule, with its limit.
         rule: &'static str,
     },
-    /// From one home to another.
     #[error("cannot move {what} to another home directory; copy it and remove the original")]
     CrossHome {
         /// What was to be moved.
         what: String,
     },
-    /// A directory below itself.
     #[error("cannot move or copy {what} into itself")]
     IntoItself {
         /// What was to be moved.
         what: String,
     },
-    /// Too deep a tree.
     #[error("{what} would exceed the maximum directory depth")]
     TooDeep {
         /// What was to be made.
         what: String,
     },
-    /// The user name belongs to somebody.
     #[error("the name {name} is taken; choose another")]
     NameTaken {
         /// The name.
         name: String,
     },
-    /// Registration is not open.
     #[error(
         "registration requires a valid, unused invite; ask the cluster's administrator for one"
     )]
     InviteRequired,
-    /// Wrong user name or password.
     #[error("wrong user name or password")]
     WrongPassword,
-    /// A recovery code that is not this user's, or not any more.
     #[error("wrong recovery code; only the most recently issued code is valid")]
     WrongRecoveryCode,
-    /// A password that cannot be one.
     #[error("invalid password: {why}")]
     InvalidPassword {
         /// What is wrong with it.
         why: String,
     },
-    /// The session is over.
     #[error("session expired or revoked; log in again")]
     SessionExpired,
-    /// This machine's clock is not that of the cluster.
     #[error("this machine's clock is {differs} the cluster's; correct the clock and try again")]
     Clock {
         /// How it differs.
         differs: String,
     },
-    /// Nobody knows the session a bearer token is of.
     #[error("unknown session; log in again")]
     NoSuchSession,
-    /// A bearer token that does not open its session.
     #[error("invalid token; log in again")]
     WrongToken,
-    /// A gateway was asked for a user who keeps the keys elsewhere.
     #[error(
         "this user's keys are in local custody; use the command line or the end-to-end encrypted API"
     )]
     LocalCustody,
-    /// A name was tried too often.
     #[error("too many login attempts for this user name; try again later")]
     TooManyAttempts,
-    /// A page token that was made for something else.
     #[error("the page token belongs to a different listing")]
     WrongPageToken,
-    /// The moment a listing was of is gone.
     #[error("the listing was interrupted; restart it from the first page")]
     ListingGone,
-    /// There is no session.
     #[error("not logged in; run `coffer login NAME`")]
     NotLoggedIn,
-    /// What a server handed out is not what was signed or sealed.
     #[error(
         "the server's response failed verification and was discarded: {what}. It may have been tampered with; \
          if this persists, contact your administrator"
@@ -202,7 +170,6 @@ pub enum ClientError {
         /// What did not hold.
         what: String,
     },
-    /// A server answered with something older than what was seen before.
     #[error(
         "the server's response is older than one seen before and was discarded: {what}. The cluster may have \
          been rolled back; contact your administrator. After a deliberate restore, see `coffer proof dismiss --help`"
@@ -211,7 +178,6 @@ pub enum ClientError {
         /// What went backwards.
         what: String,
     },
-    /// Metadata members disagree about an answer that was already used.
     #[error(
         "metadata members contradict each other: {what}. Do not rely on recent results, and contact your administrator{}",
         evidence.as_ref().map_or(String::new(), |path| format!(". Evidence: {}", shown(path)))
@@ -224,37 +190,31 @@ pub enum ClientError {
         /// Whether they disagree about the log, and not only about an answer from it.
         is_about_log: bool,
     },
-    /// Another cluster answers than the one that was pinned, or its descriptor does not hold.
     #[error("cluster identity has changed: {why}")]
     WrongCluster {
         /// What does not fit.
         why: String,
     },
-    /// Fewer than two storage nodes proved that they hold a chunk.
     #[error("too few storage nodes stored the data: {what}; nothing was committed, try again")]
     NotDurable {
         /// What is missing.
         what: String,
     },
-    /// Data the cluster should have is not to be had now.
     #[error("data is missing: {what}. If this persists, contact your administrator")]
     DataMissing {
         /// What is missing.
         what: String,
     },
-    /// The quota of the home is used up.
     #[error("quota exceeded; ask an administrator to raise it")]
     QuotaExceeded {
         /// The user or group whose home is full, if the operation names a path.
         owner: Option<UserName>,
     },
-    /// The cluster cannot serve the request now: it is unreachable, overloaded or out of space.
     #[error("{}{detail}", if self.is_out_of_space() { "" } else { "cluster unavailable: " })]
     Unavailable {
         /// What the last attempt met, and what to do.
         detail: String,
     },
-    /// The server address or its certificate authority cannot be used.
     #[error("cannot connect to {server}: {why}")]
     Connect {
         /// The server.
@@ -262,7 +222,6 @@ pub enum ClientError {
         /// What is wrong.
         why: String,
     },
-    /// A local file or directory.
     #[error("cannot {doing} {}: {why}", shown(path))]
     Local {
         /// What was being done.
@@ -272,7 +231,6 @@ pub enum ClientError {
         /// What the system said.
         why: Arc<io::Error>,
     },
-    /// A place where the session's keys must not be kept.
     #[error("cannot store a session in {}: {why}", shown(path))]
     UnsafeSessionFile {
         /// The place.
@@ -280,34 +238,28 @@ pub enum ClientError {
         /// What is wrong with it.
         why: String,
     },
-    /// A local file changed while it was read.
     #[error("{} changed while it was being read; upload it again", shown(path))]
     SourceChanged {
         /// The file.
         path: PathBuf,
     },
-    /// Something that a later version of the program has made.
     #[error("{what}; upgrade Coffer")]
     Newer {
         /// What was found.
         what: String,
     },
-    /// Something this version cannot do.
     #[error("{what} is not supported")]
     Unsupported {
         /// What was asked for.
         what: String,
     },
-    /// A proposal of administrators that cannot be used.
     #[error(transparent)]
     Proposal(#[from] ProposalError),
-    /// A server does not know what was asked for.
     #[error(
         "the cluster does not support this request: client and cluster run different releases; use the client \
          of the cluster's release, or ask for the cluster to be upgraded"
     )]
     OtherRelease,
-    /// A name has another key than when the user met it first.
     #[error(
         "{name} has another key than the one you pinned: someone may be impersonating {name}. Ask {name} over \
          a separate channel for the output of `coffer fingerprint`, and compare it with `coffer fingerprint \
@@ -317,13 +269,11 @@ pub enum ClientError {
         /// Whose name.
         name: String,
     },
-    /// A server refused in a way that no retry changes.
     #[error("the server rejected the request: {detail}")]
     Refused {
         /// What it said.
         detail: String,
     },
-    /// A task of the engine ended without an answer.
     #[error("the client stopped before the operation finished")]
     Stopped,
 }
@@ -585,7 +535,6 @@ pub(crate) const SERVER: &str = "server";
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_service::grpc::status::status;
 

@@ -37,22 +37,16 @@ pub trait Progress: Send + Sync {
 /// What is noted of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Note {
-    /// A pipe, socket or device: it has no content that could be stored.
     #[error("skipped: pipes, sockets and devices are not supported")]
     PassedOver,
-    /// Somebody wrote to it meanwhile.
     #[error("changed while it was being read; the stored copy may mix old and new data")]
     ChangedMeanwhile,
-    /// It has an access list that excludes the user.
     #[error("skipped: it is not shared with you")]
     NotShared,
-    /// A symbolic link that the local disk cannot hold.
     #[error("skipped: the local file system does not support symbolic links")]
     NoSymlinks,
-    /// A mount point that only the target has.
     #[error("not deleted: another file system is mounted here")]
     MountPoint,
-    /// The other side cannot tell this name from another one.
     #[error("skipped: another name differs from this one only in case or Unicode normalisation")]
     NameCollision,
 }

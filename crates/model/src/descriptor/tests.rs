@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use ed25519_dalek::{Signer as _, SigningKey};
 
 use super::*;

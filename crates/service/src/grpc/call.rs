@@ -22,7 +22,6 @@ pub async fn contained<T>(call: impl Future<Output = Result<T, Status>>) -> Resu
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
     use crate::grpc::status::reason_of;

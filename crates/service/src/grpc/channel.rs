@@ -130,13 +130,11 @@ impl ChannelOptions {
 /// Why there is no channel. (That nobody answers is found out by the first call.)
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
-    /// The address is not one.
     #[error("invalid address {addr:?}: expected host:port")]
     InvalidAddress {
         /// What was given.
         addr: String,
     },
-    /// The name cannot stand in a certificate.
     #[error("{server_name:?} is neither a host name nor an IP address")]
     InvalidServerName {
         /// What was given.
@@ -147,13 +145,10 @@ pub enum ChannelError {
 /// Why there is no connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// What was given leads nowhere.
     #[error(transparent)]
     Channel(#[from] ChannelError),
-    /// Nobody is there, or somebody else.
     #[error("the connection failed")]
     Failed(#[source] transport::Error),
-    /// It took too long.
     #[error("the connection timed out")]
     TooSlow,
 }
@@ -385,7 +380,6 @@ pub fn host_of(address: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
     use crate::tls::ca::OneBoxCa;

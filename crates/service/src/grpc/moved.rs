@@ -43,7 +43,6 @@ impl Moved {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
     use crate::config::{ConfigError, parse};

@@ -15,22 +15,16 @@ use crate::tls::{Validity, client_config_without_certificate};
 /// Why no trusted certificate was shown.
 #[derive(Debug, thiserror::Error)]
 pub enum ShownError {
-    /// Its time is over.
     #[error("its certificate has expired")]
     Ended,
-    /// Its time has not begun.
     #[error("its certificate is not valid yet")]
     NotYetGood,
-    /// It is of somebody else.
     #[error("its certificate is not valid for this name")]
     OtherName,
-    /// Nobody who is trusted vouches for it.
     #[error("its certificate is signed by an untrusted CA")]
     OtherAuthority,
-    /// There was no TLS, or none that we speak.
     #[error("TLS handshake failed: {0}")]
     Failed(String),
-    /// It took too long.
     #[error("the connection attempt timed out")]
     TooSlow,
 }
@@ -87,7 +81,6 @@ fn why(error: &io::Error) -> ShownError {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
     use rustls::pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};

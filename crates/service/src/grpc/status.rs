@@ -193,7 +193,6 @@ fn is_upper_snake(reason: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -103,10 +103,8 @@ pub struct Watch {
 /// Why nothing can be watched.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
-    /// Two metrics have one name.
     #[error("conflicting metric definitions")]
     Metrics(#[from] prometheus::Error),
-    /// The audit log cannot be written.
     #[error("cannot open the audit log {}", path.display())]
     AuditLog {
         /// The file.

@@ -350,7 +350,6 @@ const fn code_label(code: Code) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

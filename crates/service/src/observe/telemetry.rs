@@ -34,13 +34,11 @@ pub enum LogFormat {
 /// Why logging could not be set up.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
-    /// A word that is no level.
     #[error("invalid log level {level:?}: expected error, warn, info, debug, trace or off")]
     UnknownLevel {
         /// What was given.
         level: String,
     },
-    /// The filter is not one.
     #[error(
         "invalid log filter {filter:?}: expected a filter such as \"info\" or \"info,h2=warn\""
     )]
@@ -51,13 +49,11 @@ pub enum TelemetryError {
         #[source]
         source: tracing_subscriber::filter::ParseError,
     },
-    /// The collector's address is not one.
     #[error("invalid collector address {endpoint:?}: expected http://host:port")]
     InvalidEndpoint {
         /// What was given.
         endpoint: String,
     },
-    /// The exporters cannot be made.
     #[error("cannot export traces and logs")]
     Export(#[source] Box<dyn std::error::Error + Send + Sync>),
 }

@@ -54,7 +54,6 @@ impl Drop for Background {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

@@ -211,7 +211,6 @@ impl Drop for PanicWatch {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use tokio::sync::oneshot;
 

@@ -44,7 +44,6 @@ const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 /// Why there is no certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum OneBoxError {
-    /// A certificate or key could not be made, or the authority's could not be understood.
     #[error("cannot {action}")]
     Certificate {
         /// What was being done.
@@ -53,7 +52,6 @@ pub enum OneBoxError {
         #[source]
         source: rcgen::Error,
     },
-    /// The file system refused.
     #[error("cannot {action} {}", path.display())]
     Io {
         /// What was being done.
@@ -64,10 +62,8 @@ pub enum OneBoxError {
         #[source]
         source: io::Error,
     },
-    /// Nothing that the authority signs counts any more.
     #[error("the CA certificate has expired; create a new CA (see docs/machines.md)")]
     AuthorityEnded,
-    /// The system gave no randomness.
     #[error("cannot get random bytes from the system for a new CA")]
     Random(#[source] getrandom::Error),
 }
@@ -321,7 +317,6 @@ fn certificate_error(action: &'static str) -> impl FnOnce(rcgen::Error) -> OneBo
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use std::sync::Arc;
 

@@ -46,19 +46,16 @@ const ROLE_FIELD: usize = 32;
 /// Why a volume's identity cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// The role is not a role's name.
     #[error("invalid role name {role:?}: use 1 to 32 lower-case letters, digits or '-'")]
     InvalidRole {
         /// What was given.
         role: String,
     },
-    /// Another process has the volume.
     #[error("the volume {} is in use by another process; give each process its own volume", dir.display())]
     Locked {
         /// The volume.
         dir: PathBuf,
     },
-    /// The volume was used by a process of another role.
     #[error(
         "the volume {} belongs to a {found}, not to a {expected}; give this process a volume of its own",
         dir.display()
@@ -71,7 +68,6 @@ pub enum IdentityError {
         /// The role the volume was made for.
         found: String,
     },
-    /// The volume belongs to another cluster.
     #[error(
         "the volume {} belongs to cluster {found}, not to {expected}; mount the correct volume, fix the \
          configured cluster, or use an empty volume to join as a new server",
@@ -85,7 +81,6 @@ pub enum IdentityError {
         /// The cluster the volume was made for.
         found: ClusterId,
     },
-    /// The identity file is damaged.
     #[error(
         "{} is damaged ({reason}) and was left unchanged; restore it from a backup, or replace this server \
          with one on an empty volume",
@@ -97,7 +92,6 @@ pub enum IdentityError {
         /// What is wrong with it.
         reason: &'static str,
     },
-    /// The identity file was written by a later version of the program.
     #[error("{} has format version {found}, but this release supports only version {VERSION}; upgrade Coffer", path.display())]
     UnknownVersion {
         /// The file.
@@ -105,7 +99,6 @@ pub enum IdentityError {
         /// The version it says it has.
         found: u16,
     },
-    /// The file system refused.
     #[error("cannot {action} {}", path.display())]
     Io {
         /// What was being done.
@@ -116,7 +109,6 @@ pub enum IdentityError {
         #[source]
         source: io::Error,
     },
-    /// The system gave no randomness.
     #[error("cannot get random bytes from the system for a new identity")]
     Random(#[source] getrandom::Error),
 }

@@ -43,7 +43,6 @@ pub fn names_session(certificate: &[u8], session: &CertificateHash) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::hash::Hash;
 

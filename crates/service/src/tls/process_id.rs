@@ -97,7 +97,6 @@ pub fn process_of_certificate(certs: &[CertificateDer<'_>]) -> Option<ProcessId>
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use super::*;
 

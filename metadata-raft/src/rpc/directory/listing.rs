@@ -159,7 +159,6 @@ pub(crate) fn snapshot_gone() -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::id::ClusterId;
 

@@ -233,7 +233,6 @@ fn dense(told: &[u32]) -> impl Iterator<Item = (usize, u16)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_service::grpc::status::retry_delay;
 

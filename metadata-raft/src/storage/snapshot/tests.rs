@@ -1,5 +1,4 @@
 //! A stream from one store to another, whole and broken.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -14,7 +14,6 @@ use super::{FORMAT_VERSION, FORMAT_VERSION_MIN};
 /// Why the store cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    /// RocksDB cannot open its files.
     #[error("cannot open the metadata store {}", path.display())]
     Open {
         /// The directory.
@@ -23,7 +22,6 @@ pub enum StoreError {
         #[source]
         source: rocksdb::Error,
     },
-    /// The store was made by another member or for another cluster.
     #[error(
         "the metadata store {} belongs to member {found_member} of cluster {found_cluster}, not to \
          member {member} of {cluster}; mount the right volume",
@@ -41,7 +39,6 @@ pub enum StoreError {
         /// The member that made it.
         found_member: MemberId,
     },
-    /// The store was written by a later version of the program.
     #[error(
         "the metadata store {} has format version {found}, but this release supports only versions \
          {FORMAT_VERSION_MIN} to {FORMAT_VERSION}; upgrade Coffer",
@@ -53,7 +50,6 @@ pub enum StoreError {
         /// The version it says it has.
         found: u16,
     },
-    /// The state is of a later version of the state machine than this program has.
     #[error(
         "the cluster has core version {found}, but this release supports versions up to {CORE_VERSION_MAX}; \
          run the release that ran here before, or a newer one (nothing was changed)"
@@ -62,7 +58,6 @@ pub enum StoreError {
         /// The version in force.
         found: u32,
     },
-    /// Something is gone that was durable once.
     #[error(
         "the metadata store {} has lost synced writes: it was durable up to {durable} but ends at {found}. \
          Replace the member with one on an empty volume (`coffer member replace`); nothing was changed",
@@ -76,7 +71,6 @@ pub enum StoreError {
         /// The last change that is there.
         found: u64,
     },
-    /// Reading failed, or what was read is not what was written.
     #[error("cannot read {what} from the metadata store: {reason}")]
     Read {
         /// What was being read.
@@ -84,16 +78,13 @@ pub enum StoreError {
         /// What went wrong.
         reason: String,
     },
-    /// Entries were to be removed that the state does not reflect yet.
     #[error("cannot truncate the Raft log up to entry {index}: it is not applied yet")]
     NotApplied {
         /// The last entry to be removed.
         index: u64,
     },
-    /// A write, a sync or a read failed, now or before; what is on the disk is not known.
     #[error("the metadata store is poisoned: {0}")]
     Poisoned(String),
-    /// What was read is not what was written. Another start would meet it again.
     #[error(
         "the metadata store is poisoned because it is damaged: {0}; replace the member with one on an empty volume"
     )]

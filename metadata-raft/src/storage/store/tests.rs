@@ -1,5 +1,5 @@
 //! The store against openraft's own suite, and what the suite does not look at.
-#![allow(clippy::unwrap_used, clippy::result_large_err)]
+#![allow(clippy::result_large_err)]
 
 use std::fmt::Debug;
 use std::ops::RangeBounds;

@@ -258,7 +258,6 @@ impl Sync {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use coffer_model::object::Kind;
 

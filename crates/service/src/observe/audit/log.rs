@@ -257,7 +257,6 @@ impl Worker {
 
 #[cfg(test)]
 pub(super) mod tests {
-    #![allow(clippy::unwrap_used)]
 
     use prometheus::{Gauge, Opts};
 

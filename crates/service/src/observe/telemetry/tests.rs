@@ -1,5 +1,4 @@
 //! What a collector gets, and what it never gets, over a real connection.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

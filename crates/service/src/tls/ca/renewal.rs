@@ -17,19 +17,15 @@ use crate::tls::{TlsError, Validity, read_certificates};
 /// Why a certificate cannot be renewed.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
-    /// There is none, or it is not PEM.
     #[error(transparent)]
     Read(#[from] TlsError),
-    /// It is somebody else's.
     #[error("the certificate does not identify a cluster server")]
     Unnamed,
-    /// Whoever made it is not this authority: the names in it are not to be trusted.
     #[error("the certificate of {peer} was not issued by this cluster's CA")]
     Foreign {
         /// Whom it names.
         peer: ProcessId,
     },
-    /// There is no new one.
     #[error(transparent)]
     Issue(#[from] OneBoxError),
 }

@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use coffer_model::SUITE;
 use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, MemberId, NodeId};

@@ -1,5 +1,3 @@
-#![allow(clippy::unwrap_used)]
-
 use super::*;
 use coffer_health::samples::{NOW, process, well_and_telling};
 
