@@ -2,17 +2,14 @@
 //! gateway also delivers its own audit events to them.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use coffer_files_api::Files;
 use coffer_model::encoding::encode;
 use coffer_proto::internal::AppendEventsRequest;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
-use coffer_proto::v1::audit_service_client::AuditServiceClient;
+use coffer_proto::v1 as pb;
 use coffer_proto::v1::audit_service_server::AuditService;
-use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
-use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Batch, Outbox};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
@@ -96,70 +93,7 @@ fn needs_token(has_such_field: bool) -> Result<(), Status> {
         return Ok(());
     }
     let text = "`path`, `decision` and `newest_first` need the header `authorization: Bearer <token>`; log in first";
-    Err(status(Code::Unauthenticated, "TOKEN_REQUIRED", text, &[]))
-}
-
-fn client(channel: Channel) -> AuditServiceClient<Channel> {
-    AuditServiceClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-#[tonic::async_trait]
-impl AuditService for Members {
-    async fn list_events(
-        &self,
-        request: Request<pb::ListEventsRequest>,
-    ) -> Result<Response<pb::ListEventsResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).list_events(passed.request()).await).await
-    }
-
-    async fn list_findings(
-        &self,
-        request: Request<pb::ListFindingsRequest>,
-    ) -> Result<Response<pb::ListFindingsResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).list_findings(passed.request()).await).await
-    }
-
-    async fn expect_finding(
-        &self,
-        request: Request<pb::ExpectFindingRequest>,
-    ) -> Result<Response<pb::ExpectFindingResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).expect_finding(passed.request()).await).await
-    }
-
-    async fn watch_file(
-        &self,
-        request: Request<pb::WatchFileRequest>,
-    ) -> Result<Response<pb::WatchFileResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).watch_file(passed.request()).await).await
-    }
-
-    async fn list_watched_files(
-        &self,
-        request: Request<pb::ListWatchedFilesRequest>,
-    ) -> Result<Response<pb::ListWatchedFilesResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).list_watched_files(passed.request()).await).await
-    }
-
-    async fn unwatch_file(
-        &self,
-        request: Request<pb::UnwatchFileRequest>,
-    ) -> Result<Response<pb::UnwatchFileResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).unwatch_file(passed.request()).await).await
-    }
-
-    async fn report_finding(
-        &self,
-        request: Request<pb::ReportFindingRequest>,
-    ) -> Result<Response<pb::ReportFindingResponse>, Status> {
-        let passed = self.pass_on_any(request)?;
-        self.ask(async |channel| client(channel).report_finding(passed.request()).await).await
-    }
+    Err(status(Code::Unauthenticated, Reason::TokenRequired, text, &[]))
 }
 
 /// Brings the lines of this gateway to the members, until it is told to stop.
@@ -167,10 +101,9 @@ pub(crate) async fn deliver(outbox: Outbox, members: Arc<Members>, stop: Cancell
     let send = |batches: Vec<Batch>| {
         let members = Arc::clone(&members);
         async move {
-            let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
             let request = AppendEventsRequest {
                 batches: encode(&batches).into(),
-                clock_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+                clock_ms: coffer_service::clock::now_ms(),
                 ..AppendEventsRequest::default()
             };
             let answer = members.ask(async |channel| {

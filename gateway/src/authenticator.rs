@@ -3,7 +3,7 @@
 use coffer_model::id::ClusterId;
 use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
 use coffer_service::cache::BoundedCache;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::note;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
@@ -31,8 +31,9 @@ impl Authenticator {
 
     /// The proof's header value, if it verifies. Whether the session is open is for members to say.
     pub(crate) fn admit<T>(&self, request: &Request<T>) -> Result<BinaryMetadataValue, Status> {
-        let refused =
-            |message: &str| status(Code::Unauthenticated, "SESSION_PROOF_INVALID", message, &[]);
+        let refused = |message: &str| {
+            status(Code::Unauthenticated, Reason::SessionProofInvalid, message, &[])
+        };
         let value = request
             .metadata()
             .get_bin(PROOF_HEADER)
@@ -46,7 +47,7 @@ impl Authenticator {
             None => {
                 let proof = SessionProof::verify(&bytes, &self.cluster, now).map_err(|error| {
                     let (text, facts) = (error.to_string(), error.facts());
-                    status(Code::Unauthenticated, error.reason(), &text, &facts)
+                    status(Code::Unauthenticated, Reason::from(&error), &text, &facts)
                 })?;
                 let verified = Verified {
                     expires_unix_ms: proof.expires_unix_ms,

@@ -15,7 +15,7 @@ use coffer_service::grpc::caller::refused_elsewhere;
 use coffer_service::grpc::pace::hold_until_taken;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::server::is_remote;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_service::observe::audit::note;
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::shutdown::Shutdown;
@@ -78,7 +78,13 @@ impl Chunks {
                     tracing::debug!(%error, "the cluster did not say where its nodes are");
                 }
                 let message = "the storage layout has changed; try again";
-                status_with_retry(Code::Unavailable, "LAYOUT_CHANGED", message, &[], OVERLOAD_PAUSE)
+                status_with_retry(
+                    Code::Unavailable,
+                    Reason::LayoutChanged,
+                    message,
+                    &[],
+                    OVERLOAD_PAUSE,
+                )
             }
         }
     }
@@ -93,24 +99,24 @@ fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit,
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the gateway is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], OVERLOAD_PAUSE)
+        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_PAUSE)
     })
 }
 
-fn invalid(reason: &'static str, message: &str) -> Status {
+fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
 fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     if ids.len() > most {
         return Err(invalid(
-            "TOO_MANY_CHUNKS",
+            Reason::TooManyChunks,
             &format!("at most {most} chunks are allowed per call"),
         ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
         ids.iter().map(|id| ChunkId::try_from(id.as_ref())).collect();
-    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
+    parsed.map_err(|_| invalid(Reason::ChunkIdInvalid, "a chunk ID must be 32 bytes"))
 }
 
 #[tonic::async_trait]
@@ -126,7 +132,7 @@ impl ChunkService for Chunks {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
             return Err(invalid(
-                "TOO_MANY_CHUNKS",
+                Reason::TooManyChunks,
                 "at most 256 chunks and 4 MiB are allowed per call",
             ));
         }
@@ -138,7 +144,7 @@ impl ChunkService for Chunks {
             .into_iter()
             .map(|bytes| SealedChunk::hash(bytes).map(|chunk| (chunk.id(), chunk.into_bytes())))
             .collect::<Result<_, ChunkError>>()
-            .map_err(|error| invalid("CHUNK_TOO_LARGE", &error.to_string()))?;
+            .map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))?;
         let view = self.cluster.view()?;
         let spread = Spread { view: &view, proof: &proof };
         match spread.put(&ticket, &named, &self.shutdown, room).await {

@@ -1,7 +1,7 @@
 //! What the gateway knows of the cluster: the descriptor, the layouts, and where the nodes are. Asked of
 //! the members every two seconds; what was learnt stays in use while no member answers.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::descriptor::{Descriptor, Followed};
@@ -11,9 +11,10 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_replication::{Connections, Node, View};
 use coffer_service::grpc::channel::{ChannelOptions, ChannelPool, host_of};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
+use parking_lot::RwLock;
 use tokio::sync::Semaphore;
 use tonic::{Code, Status};
 
@@ -54,10 +55,10 @@ impl Cluster {
 
     /// The view, once there is one.
     pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or_else(|| {
+        self.view.read().clone().ok_or_else(|| {
             let message =
                 "the cluster has no layout yet, or no metadata member is reachable; try again";
-            status(Code::Unavailable, "NOT_READY", message, &[])
+            status(Code::Unavailable, Reason::NotReady, message, &[])
         })
     }
 
@@ -80,7 +81,7 @@ impl Cluster {
 
     /// Asks the members how things are now.
     pub(crate) async fn refresh(&self) -> Result<(), Status> {
-        let known = Arc::clone(&self.followed.read().unwrap_or_else(PoisonError::into_inner));
+        let known = Arc::clone(&self.followed.read());
         let known_number = known.descriptor.number;
         let answer = self
             .members
@@ -101,7 +102,7 @@ impl Cluster {
         if descriptor.number > known_number {
             tracing::info!(number = descriptor.number, "descriptor updated");
             self.members.follow(&descriptor.members);
-            let mut known = self.followed.write().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.followed.write();
             *known = Arc::clone(&followed);
         }
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.id);
@@ -109,7 +110,7 @@ impl Cluster {
         // One that is not good only makes fewer chunks found while the layout changes.
         let former_layouts: Vec<Layout> =
             records.former_layouts.iter().filter_map(|signed| verify(signed).ok()).collect();
-        let former = self.view.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let former = self.view.read().clone();
         if let Some(leader) = status.members.iter().find(|member| member.leader) {
             self.members.prefer(&leader.address);
         }
@@ -135,7 +136,7 @@ impl Cluster {
             return Err(Status::unavailable("no storage node has reported yet"));
         }
         let view = Some(Arc::new(View::new(layout, former_layouts, nodes)));
-        *self.view.write().unwrap_or_else(PoisonError::into_inner) = view;
+        *self.view.write() = view;
         Ok(())
     }
 }

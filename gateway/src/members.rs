@@ -3,32 +3,30 @@
 //! Any member takes any call and finds the leader itself. The gateway begins with the leader, as far as it
 //! knows, which saves a hop, and goes on to the others until one answers.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::Member;
 use coffer_model::id::MemberId;
-use coffer_model::session::{PROOF_EXPIRED, PROOF_HEADER};
-use coffer_proto::ask::RELAYS_HEADER;
-use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
-use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
-use coffer_proto::v1::directory_service_server::DirectoryService;
-use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_proto::v1::login_service_server::LoginService;
-use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_model::session::PROOF_HEADER;
+use coffer_proto::rpcs::Auth;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::caller::refused_elsewhere;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::moved::Moved;
-use coffer_service::grpc::status::{PEER_UNREACHABLE, reason_of, relayed, status};
-use coffer_service::observe::audit::{note, note_of, note_outcomes};
+use coffer_service::grpc::status::{Reason, known_reason, reason_of, relayed, status};
+use coffer_service::observe::audit::note;
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
-use tonic::metadata::{MetadataMap, MetadataValue};
-use tonic::{Code, Request, Response, Status};
+use parking_lot::{Mutex, RwLock};
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
 
+mod relay;
 mod signed;
+
+pub(crate) use relay::{descriptor_from, peers};
 
 use crate::authenticator::Authenticator;
 use crate::serve::Error;
@@ -41,9 +39,6 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const PREFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
 /// A leader that failed faster than this is cheap to ask again.
 const QUICK_FAILURE: Duration = Duration::from_millis(100);
-
-/// The reason where there is nobody to ask.
-const NO_MEMBER: &str = "NO_MEMBER";
 
 /// Channels to all metadata members.
 pub(crate) struct Members {
@@ -85,7 +80,7 @@ impl First {
     /// This one leads, as of `now`. The same one is not preferred again at once: a leader that others can reach, but
     /// not this gateway, would be waited for after every look at the cluster.
     fn leads(&self, at: usize, address: &str, now: Instant) {
-        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leader = self.leader.lock();
         let is_preferred = leader.as_ref().is_some_and(|(former, since)| {
             former == address && now.duration_since(*since) < PREFER_AGAIN_AFTER
         });
@@ -97,7 +92,7 @@ impl First {
 
     /// The leader is preferred again the next time that it is named.
     fn forget(&self) {
-        *self.leader.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.leader.lock() = None;
     }
 }
 
@@ -127,8 +122,7 @@ impl Members {
     pub(crate) fn follow(&self, members: &[Member]) {
         match connect(members, self.restored.as_deref(), &self.tls, &self.moved) {
             Ok(connections) => {
-                *self.connections.write().unwrap_or_else(PoisonError::into_inner) =
-                    connections.into();
+                *self.connections.write() = connections.into();
                 self.first.forget();
             }
             Err(error) => tracing::error!(%error, "the descriptor contains an invalid address"),
@@ -145,7 +139,7 @@ impl Members {
     }
 
     fn connections(&self) -> Arc<[MemberConnection]> {
-        Arc::clone(&self.connections.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.connections.read())
     }
 
     /// Calls members one after the other until one answers otherwise than "not here".
@@ -174,7 +168,8 @@ impl Members {
     where
         F: Future<Output = Result<T, Status>>,
     {
-        let mut last = status(Code::Unavailable, NO_MEMBER, "the cluster has no members", &[]);
+        let mut last =
+            status(Code::Unavailable, Reason::NoMember, "the cluster has no members", &[]);
         let connections = self.connections();
         let preferred = connections
             .iter()
@@ -195,7 +190,7 @@ impl Members {
                 // out by itself, or another one leads soon.
                 Err(error) if is_of_another_time(&error) => {
                     let text = "clock skew between this gateway and a metadata member; try again";
-                    last = status(Code::Unavailable, "CLOCKS_DIFFER", text, &[]);
+                    last = status(Code::Unavailable, Reason::ClocksDiffer, text, &[]);
                 }
                 answer => {
                     if turn > 0 && preferred.is_none() {
@@ -211,23 +206,19 @@ impl Members {
         Err(last)
     }
 
-    /// The request to pass on: the same message, and of the headers the session proof and deadline.
-    /// The audit log says that the call is about `object`.
+    /// The request to forward: the same message, with only the session proof of its headers. `object` is for the audit log.
     pub(crate) fn pass_on<M>(
         &self,
         request: Request<M>,
-        object: String,
+        auth: Auth,
+        object: Option<String>,
     ) -> Result<Passed<M>, Status> {
-        note(&request, |subject| subject.object = Some(object));
+        if object.is_some() {
+            note(&request, |subject| subject.object = object);
+        }
         let mut headers = MetadataMap::new();
-        headers.insert_bin(PROOF_HEADER, self.authenticator.admit(&request)?);
-        Ok(Passed { headers, message: request.into_inner() })
-    }
-
-    /// As [`Self::pass_on`], for a call that does not need a session.
-    pub(crate) fn pass_on_any<M>(&self, request: Request<M>) -> Result<Passed<M>, Status> {
-        let mut headers = MetadataMap::new();
-        if request.metadata().get_bin(PROOF_HEADER).is_some() {
+        let has_proof = request.metadata().get_bin(PROOF_HEADER).is_some();
+        if auth == Auth::Required || auth == Auth::Optional && has_proof {
             headers.insert_bin(PROOF_HEADER, self.authenticator.admit(&request)?);
         }
         Ok(Passed { headers, message: request.into_inner() })
@@ -275,14 +266,14 @@ impl<M: Clone> Passed<M> {
 /// reached any more: callers wait less for an election than for a machine.
 fn more_telling(former: Status, later: Status) -> Status {
     let is_of_a_member = |failure: &Status| {
-        let reason = reason_of(failure).map(|reason| reason.code);
-        reason.is_some_and(|code| ![NO_MEMBER, PEER_UNREACHABLE].contains(&&*code))
+        reason_of(failure)
+            .is_some_and(|it| it.code != Reason::NoMember && it.code != Reason::PeerUnreachable)
     };
     if is_of_a_member(&former) && !is_of_a_member(&later) { former } else { later }
 }
 
 fn is_of_another_time(refused: &Status) -> bool {
-    reason_of(refused).is_some_and(|reason| reason.code == PROOF_EXPIRED)
+    known_reason(refused) == Some(Reason::SessionProofExpired)
 }
 
 /// The certificate a process must show.
@@ -295,162 +286,6 @@ fn id_text(bytes: &[u8]) -> String {
     bytes.iter().take(32).map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Asks a member for the descriptor, and tells it that this gateway relays `Ask`.
-pub(crate) async fn descriptor_from(
-    channel: Channel,
-    message: pb::GetDescriptorRequest,
-) -> Result<Response<pb::GetDescriptorResponse>, Status> {
-    let mut request = Request::new(message);
-    request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
-    ClusterServiceClient::new(channel).get_descriptor(request).await
-}
-
-fn directory(channel: Channel) -> DirectoryServiceClient<Channel> {
-    DirectoryServiceClient::new(channel)
-        .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(MESSAGE_BYTES_MAX)
-}
-
-#[tonic::async_trait]
-impl DirectoryService for Members {
-    async fn submit(
-        &self,
-        request: Request<pb::SubmitRequest>,
-    ) -> Result<Response<pb::SubmitResponse>, Status> {
-        // A submission signed by an identity (registration, new session) comes before any session.
-        let note = note_of(&request);
-        let passed = self.pass_on_any(request)?;
-        let answer =
-            self.ask(async |channel| directory(channel).submit(passed.request()).await).await?;
-        if note_outcomes(&note, &answer.get_ref().outcomes) {
-            refused_elsewhere();
-        }
-        Ok(answer)
-    }
-
-    async fn read(
-        &self,
-        request: Request<pb::ReadRequest>,
-    ) -> Result<Response<pb::ReadResponse>, Status> {
-        let object = format!("{} queries", request.get_ref().queries.len());
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| directory(channel).read(passed.request()).await).await
-    }
-
-    async fn list(
-        &self,
-        request: Request<pb::ListRequest>,
-    ) -> Result<Response<pb::ListResponse>, Status> {
-        let object = id_text(&request.get_ref().directory);
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| directory(channel).list(passed.request()).await).await
-    }
-
-    async fn list_versions(
-        &self,
-        request: Request<pb::ListVersionsRequest>,
-    ) -> Result<Response<pb::ListVersionsResponse>, Status> {
-        let object = id_text(&request.get_ref().inode);
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| directory(channel).list_versions(passed.request()).await).await
-    }
-
-    async fn ask(
-        &self,
-        request: Request<pb::AskRequest>,
-    ) -> Result<Response<pb::AskResponse>, Status> {
-        self.relay(request).await
-    }
-
-    async fn issue_write_ticket(
-        &self,
-        request: Request<pb::IssueWriteTicketRequest>,
-    ) -> Result<Response<pb::IssueWriteTicketResponse>, Status> {
-        let object = id_text(&request.get_ref().inode);
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| directory(channel).issue_write_ticket(passed.request()).await)
-            .await
-    }
-}
-
-#[tonic::async_trait]
-impl LoginService for Members {
-    async fn start_registration(
-        &self,
-        request: Request<pb::StartRegistrationRequest>,
-    ) -> Result<Response<pb::StartRegistrationResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| {
-            LoginServiceClient::new(channel).start_registration(message.clone()).await
-        })
-        .await
-    }
-
-    async fn start_login(
-        &self,
-        request: Request<pb::StartLoginRequest>,
-    ) -> Result<Response<pb::StartLoginResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| {
-            LoginServiceClient::new(channel).start_login(message.clone()).await
-        })
-        .await
-    }
-
-    async fn finish_login(
-        &self,
-        request: Request<pb::FinishLoginRequest>,
-    ) -> Result<Response<pb::FinishLoginResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| {
-            LoginServiceClient::new(channel).finish_login(message.clone()).await
-        })
-        .await
-    }
-
-    async fn get_keyring(
-        &self,
-        request: Request<pb::GetKeyringRequest>,
-    ) -> Result<Response<pb::GetKeyringResponse>, Status> {
-        let (note, message) = (note_of(&request), request.into_inner());
-        let answer = self.ask(async |channel| {
-            LoginServiceClient::new(channel).get_keyring(message.clone()).await
-        });
-        let answer = answer.await?;
-        note.user(&message.name);
-        Ok(answer)
-    }
-
-    async fn get_sealed_session(
-        &self,
-        request: Request<pb::GetSealedSessionRequest>,
-    ) -> Result<Response<pb::GetSealedSessionResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| {
-            LoginServiceClient::new(channel).get_sealed_session(message.clone()).await
-        })
-        .await
-    }
-}
-
-impl Members {
-    pub(crate) async fn get_descriptor(
-        &self,
-        request: Request<pb::GetDescriptorRequest>,
-    ) -> Result<Response<pb::GetDescriptorResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| descriptor_from(channel, message).await).await
-    }
-
-    pub(crate) async fn get_status(
-        &self,
-        request: Request<pb::GetStatusRequest>,
-    ) -> Result<Response<pb::GetStatusResponse>, Status> {
-        let message = request.into_inner();
-        self.ask(async |channel| ClusterServiceClient::new(channel).get_status(message).await).await
-    }
-}
-
 #[cfg(test)]
 mod tests {
 
@@ -461,13 +296,13 @@ mod tests {
     #[test]
     fn what_a_member_says_counts_for_more_than_that_another_is_not_there() {
         let failure = |reason| status(Code::Unavailable, reason, "text", &[]);
-        let (said, broken) = (failure("NOT_LEADER"), relayed(&Status::cancelled("broken")));
+        let (said, broken) = (failure(Reason::NotLeader), relayed(&Status::cancelled("broken")));
         for (former, later, told) in [
-            (failure(NO_MEMBER), broken.clone(), PEER_UNREACHABLE),
-            (said.clone(), broken.clone(), "NOT_LEADER"),
-            (broken, said.clone(), "NOT_LEADER"),
-            (said.clone(), Status::deadline_exceeded("no answer"), "NOT_LEADER"),
-            (said, failure("NO_QUORUM"), "NO_QUORUM"),
+            (failure(Reason::NoMember), broken.clone(), Reason::PeerUnreachable),
+            (said.clone(), broken.clone(), Reason::NotLeader),
+            (broken, said.clone(), Reason::NotLeader),
+            (said.clone(), Status::deadline_exceeded("no answer"), Reason::NotLeader),
+            (said, failure(Reason::NoQuorum), Reason::NoQuorum),
         ] {
             assert_eq!(reason_of(&more_telling(former, later)).unwrap().code, told);
         }

@@ -5,18 +5,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_files_api::Files;
+use coffer_proto::rpcs::Auth;
 use coffer_proto::v1 as pb;
-use coffer_proto::v1::peers_service_client::PeersServiceClient;
 use coffer_proto::v1::peers_service_server::PeersService;
-use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::status_with_retry;
+use coffer_service::grpc::status::{Reason, status_with_retry};
 use coffer_service::process::shutdown::Shutdown;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
 
-use crate::members::Members;
+use crate::members::{Members, peers};
 
 /// Who comes and goes, as it happens.
 type PeerEvents = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
@@ -39,67 +38,20 @@ impl PeerCalls {
     }
 }
 
-fn client(channel: Channel) -> PeersServiceClient<Channel> {
-    PeersServiceClient::new(channel)
-}
-
 /// Whether a call is of a user whose keys are opened here.
 pub(crate) fn has_token<M>(request: &Request<M>) -> bool {
     request.metadata().contains_key("authorization")
 }
 
 impl Members {
-    pub(crate) async fn heartbeat(
-        &self,
-        request: Request<pb::HeartbeatRequest>,
-    ) -> Result<Response<pb::HeartbeatResponse>, Status> {
-        let passed = self.pass_on(request, "this machine".to_owned())?;
-        self.ask(async |channel| client(channel).heartbeat(passed.request()).await).await
-    }
-
-    pub(crate) async fn list_peers(
-        &self,
-        request: Request<pb::ListPeersRequest>,
-    ) -> Result<Response<pb::ListPeersResponse>, Status> {
-        let passed = self.pass_on(request, "peers".to_owned())?;
-        self.ask(async |channel| client(channel).list_peers(passed.request()).await).await
-    }
-
     pub(crate) async fn watch_peers(
         &self,
         request: Request<pb::WatchPeersRequest>,
     ) -> Result<Response<PeerEvents>, Status> {
-        let passed = self.pass_on(request, "peers".to_owned())?;
-        let answer = self
-            .ask_on(async |channel| client(channel).watch_peers(passed.request()).await)
-            .await?;
+        let passed = self.pass_on(request, Auth::Required, Some("peers".to_owned()))?;
+        let answer =
+            self.ask_on(async |channel| peers(channel).watch_peers(passed.request()).await).await?;
         Ok(answer.map(StreamExt::boxed))
-    }
-
-    pub(crate) async fn find_sources(
-        &self,
-        request: Request<pb::FindSourcesRequest>,
-    ) -> Result<Response<pb::FindSourcesResponse>, Status> {
-        let object = format!("{} files", request.get_ref().files.len());
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| client(channel).find_sources(passed.request()).await).await
-    }
-
-    pub(crate) async fn check_sessions(
-        &self,
-        request: Request<pb::CheckSessionsRequest>,
-    ) -> Result<Response<pb::CheckSessionsResponse>, Status> {
-        let object = format!("{} sessions", request.get_ref().callers.len());
-        let passed = self.pass_on(request, object)?;
-        self.ask(async |channel| client(channel).check_sessions(passed.request()).await).await
-    }
-
-    pub(crate) async fn notify(
-        &self,
-        request: Request<pb::NotifyRequest>,
-    ) -> Result<Response<pb::NotifyResponse>, Status> {
-        let passed = self.pass_on(request, "a message".to_owned())?;
-        self.ask(async |channel| client(channel).notify(passed.request()).await).await
     }
 }
 
@@ -131,7 +83,7 @@ impl PeersService for PeerCalls {
         let Ok(watcher) = Arc::clone(&self.watchers).try_acquire_owned() else {
             let text = "this gateway has reached its stream limit; try another gateway";
             let code = Code::ResourceExhausted;
-            return Err(status_with_retry(code, "OVERLOADED", text, &[], WATCHERS_RETRY));
+            return Err(status_with_retry(code, Reason::Overloaded, text, &[], WATCHERS_RETRY));
         };
         let events = if has_token(&request) {
             self.files.watch_peers(request).await?

@@ -24,6 +24,7 @@ use coffer_proto::v1::transfer_service_server::TransferServiceServer;
 use coffer_service::grpc::channel::ChannelError;
 use coffer_service::grpc::pieces::InPieces;
 use coffer_service::grpc::server::{GrpcServer, Pages, ServerLimits, ServerStats};
+use coffer_service::grpc::status::Reason;
 use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
 use coffer_service::observe::audit::Collect;
 use coffer_service::process::health::{self, Health};
@@ -176,7 +177,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     let cluster = Arc::new(Cluster::new(cluster_id, descriptor, Arc::clone(&members), &tls));
     let watch = Watch::start(WatchOptions {
         methods: coffer_proto::methods(),
-        reasons: &coffer_proto::REFUSALS,
+        reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
         proxies: config.trusted_proxies,
         collect: Collect::Refusals,

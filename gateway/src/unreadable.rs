@@ -1,7 +1,7 @@
 //! Messages that cannot be read. The library answers them before any call is reached, as faults of the server and without
 //! a reason; here they become what they are, a fault of the caller.
 
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, reason_of, status};
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -15,12 +15,12 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
     let (code, reason, text) = match bare.code() {
         Code::Internal => (
             Code::InvalidArgument,
-            "MALFORMED",
+            Reason::Malformed,
             "the request does not match this method's message type",
         ),
         Code::OutOfRange => {
             let text = "the request is too large; use an upload or a stream";
-            (Code::OutOfRange, "CONTENT_TOO_LARGE", text)
+            (Code::OutOfRange, Reason::ContentTooLarge, text)
         }
         _ => return answer,
     };
@@ -28,7 +28,6 @@ pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_service::grpc::status::reason_of;
 
@@ -36,11 +35,11 @@ mod tests {
 
     #[test]
     fn only_what_has_no_reason_is_given_one() {
-        let ours = status(Code::Internal, "ENGINE_FAILED", "the gateway could not do it", &[]);
+        let ours = status(Code::Internal, Reason::EngineFailed, "the gateway could not do it", &[]);
         for (answer, code, reason) in [
-            (Status::internal("no protobuf"), Code::InvalidArgument, "MALFORMED"),
-            (Status::out_of_range("too large"), Code::OutOfRange, "CONTENT_TOO_LARGE"),
-            (ours, Code::Internal, "ENGINE_FAILED"),
+            (Status::internal("no protobuf"), Code::InvalidArgument, Reason::Malformed),
+            (Status::out_of_range("too large"), Code::OutOfRange, Reason::ContentTooLarge),
+            (ours, Code::Internal, Reason::EngineFailed),
         ] {
             let answer = explained(answer.into_http());
             let told = Status::from_header_map(answer.headers()).unwrap();

@@ -13,11 +13,12 @@ pub(crate) mod search;
 pub(crate) mod view;
 
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_service::observe::audit::{Batch, Series};
 use coffer_service::observe::metrics::IntCounter;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 
 pub(crate) use self::objects::{completing, kind_name};
@@ -78,17 +79,13 @@ impl Events {
             Series::Reads => &self.reads,
             Series::Changes => &self.changes,
         };
-        files.lock().unwrap_or_else(PoisonError::into_inner)
+        files.lock()
     }
 
     /// Shows the lines of a process to the detector and stores them, once each. Detection continues on a full disk.
     pub(crate) fn append(&self, batch: &Batch, sender: &Sender, now_ms: u64) {
-        let has_room = self.room.lock().unwrap_or_else(PoisonError::into_inner).has(batch.series);
-        let continuation = self
-            .repeats
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .follow(sender, batch, now_ms);
+        let has_room = self.room.lock().has(batch.series);
+        let continuation = self.repeats.lock().follow(sender, batch, now_ms);
         let instance = &sender.instance;
         if continuation.has_gap {
             self.detection.note_gap(instance);

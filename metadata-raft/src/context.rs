@@ -18,7 +18,7 @@ use coffer_service::cache::BoundedCache;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_service::observe::audit::{Note, note_of};
 use tokio::sync::Semaphore;
 use tonic::metadata::MetadataMap;
@@ -200,7 +200,7 @@ impl MemberContext {
         let address = leader.and_then(|leader| self.channels.address(leader)).unwrap_or_default();
         let facts = [("leader", address)];
         let text = "this metadata member is not the leader; try again";
-        status_with_retry(Code::Unavailable, "NOT_LEADER", text, &facts, ELECTION_RETRY)
+        status_with_retry(Code::Unavailable, Reason::NotLeader, text, &facts, ELECTION_RETRY)
     }
 
     pub(crate) fn read_refused(&self, error: ReadError) -> Status {
@@ -209,7 +209,7 @@ impl MemberContext {
             ReadError::NotLeader(leader) => self.not_leader(leader),
             ReadError::Unconfirmed => status_with_retry(
                 Code::Unavailable,
-                "NO_QUORUM",
+                Reason::NoQuorum,
                 "a majority of the metadata members is unreachable",
                 &[],
                 ELECTION_RETRY,
@@ -230,7 +230,7 @@ impl MemberContext {
     /// is for [`authorised`] to say.
     pub(crate) fn proof<T>(&self, request: &Request<T>) -> Result<SessionProof, Status> {
         let header = request.metadata().get_bin(PROOF_HEADER).ok_or_else(|| {
-            session_refused("SESSION_REQUIRED", "this call requires a session; log in first")
+            session_refused(Reason::SessionRequired, "this call requires a session; log in first")
         })?;
         let header = header.to_bytes().map_err(|_| malformed_proof())?;
         if header.len() > PROOF_BYTES_MAX {
@@ -243,7 +243,7 @@ impl MemberContext {
         let proof = SessionProof::verify(&header, &self.group.cluster(), now)
             .map_err(|error| {
                 let (text, facts) = (error.to_string(), error.facts());
-                status(Code::Unauthenticated, error.reason(), &text, &facts)
+                status(Code::Unauthenticated, Reason::from(&error), &text, &facts)
             })?
             .into_inner();
         let left = proof.expires_unix_ms.saturating_add(CLOCK_SKEW_MS_MAX).saturating_sub(now);
@@ -290,7 +290,7 @@ impl MemberContext {
         process.ok_or_else(|| {
             let text = "the calling server is not in the cluster descriptor";
             let facts = [("number", self.group.descriptor().number.to_string())];
-            status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", text, &facts)
+            status(Code::PermissionDenied, Reason::NotInDescriptor, text, &facts)
         })
     }
 
@@ -300,7 +300,7 @@ impl MemberContext {
             Process::Member(member) => Ok(member),
             Process::Node(_) => {
                 let text = "only metadata members may call this";
-                Err(status(Code::PermissionDenied, "NOT_A_MEMBER", text, &[]))
+                Err(status(Code::PermissionDenied, Reason::NotAMember, text, &[]))
             }
         }
     }
@@ -328,7 +328,10 @@ pub(crate) fn authorised(
         if let Some(certificate) = revoked.filter(|certificate| certificate.key == proof.key) {
             note_revoked(note, certificate.principal);
         }
-        return Err(session_refused("SESSION_CLOSED", "session expired or revoked; log in again"));
+        return Err(session_refused(
+            Reason::SessionClosed,
+            "session expired or revoked; log in again",
+        ));
     };
     note.add(|subject| subject.principal = Some(principal.to_string()));
     Ok(principal)
@@ -342,12 +345,12 @@ pub(crate) fn note_revoked(note: &Note, user: PrincipalId) {
     });
 }
 
-fn session_refused(reason: &'static str, text: &str) -> Status {
+fn session_refused(reason: Reason, text: &str) -> Status {
     status(Code::Unauthenticated, reason, text, &[])
 }
 
 fn malformed_proof() -> Status {
-    session_refused("SESSION_PROOF_INVALID", "the session proof is malformed")
+    session_refused(Reason::SessionProofInvalid, "the session proof is malformed")
 }
 
 /// Reads of the store that run at a time. More threads would not read faster, and each would keep memory of
@@ -368,6 +371,6 @@ pub(crate) async fn reading<T: Send + 'static>(
     let _turn = READERS.acquire().await;
     blocking(work).await.unwrap_or_else(|error| {
         tracing::error!(%error, "a read failed");
-        Err(status(Code::Internal, "READ_FAILED", "the read failed", &[]))
+        Err(status(Code::Internal, Reason::ReadFailed, "the read failed", &[]))
     })
 }

@@ -30,6 +30,7 @@ use coffer_proto::v1::audit_service_server::AuditServiceServer;
 use coffer_proto::v1::peers_service_server::PeersServiceServer;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::status::Reason;
 use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions, Watched};
 use coffer_service::observe::audit::Collect;
 use coffer_service::process::health::{Health, alive_while};
@@ -372,7 +373,7 @@ impl Running {
         let collect = Collect::All;
         let watch = Watch::start(WatchOptions {
             methods: coffer_proto::methods(),
-            reasons: &coffer_proto::REFUSALS,
+            reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
             quiet: &QUIET,
             collect,

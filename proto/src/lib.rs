@@ -2,7 +2,7 @@
 //! processes say to each other), and the one mapping between our errors and gRPC statuses.
 
 /// The sealed API.
-#[allow(missing_docs, clippy::all, unreachable_pub)]
+#[allow(clippy::all, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("coffer.v1");
 }
@@ -44,13 +44,14 @@ printed_by_name_only!(
 );
 
 /// What the processes of a cluster say to each other.
-#[allow(missing_docs, clippy::all, unreachable_pub)]
+#[allow(clippy::all, unreachable_pub)]
 pub mod internal {
     tonic::include_proto!("coffer.internal.v1");
 }
 
 pub mod ask;
 mod pieces;
+pub mod rpcs;
 pub use pieces::InPieces;
 
 /// The encoded descriptors of all files, for reflection.
@@ -94,181 +95,6 @@ pub const TICKET_BYTES_MAX: u64 = 1 << 30;
 /// The most bytes of plain content in one call of the files API.
 pub const CONTENT_BYTES_MAX: usize = 4 << 20;
 
-/// The reasons of refusals that tell of an attack, a fault or overload. Each has a counter from the start, and
-/// stands in docs/operations.md.
-pub const REFUSALS: [&str; 58] = [
-    "AMBIGUOUS_SEAT",
-    "BUNDLE_REJECTED",
-    "CAPACITY_FULL",
-    "CHUNK_ID_INVALID",
-    "CHUNK_TOO_LARGE",
-    "CLIENT_TOO_OLD",
-    "CLOCKS_DIFFER",
-    "DATA_TAMPERED",
-    "DENIED",
-    "DISK_FAILED",
-    "DISK_FULL",
-    "DISMISSED",
-    "ENROLMENT_DENIED",
-    "FOREIGN_VOLUME",
-    "GATEWAY_CLOCK",
-    "ID_TAKEN",
-    "KEY_CHANGED",
-    "LOCAL_CUSTODY",
-    "LOGIN_EXPIRED",
-    "NAME_NOT_ALLOWED",
-    "NOT_AN_ADMINISTRATOR",
-    "NOT_A_BACKUP",
-    "NOT_A_HOLDER",
-    "NOT_A_MEMBER",
-    "NOT_A_SIBLING",
-    "NOT_IN_DESCRIPTOR",
-    "NOT_LEADER",
-    "NOT_READY",
-    "NOT_SILENT",
-    "NOT_YOURS",
-    "NO_POLICY",
-    "NO_QUORUM",
-    "OTHER_LOG",
-    "OVERLOADED",
-    "RESTORED",
-    "ROLLED_BACK",
-    "SESSION_CLOSED",
-    "SESSION_ENDED",
-    "SESSION_PROOF_EXPIRED",
-    "SESSION_PROOF_INVALID",
-    "SESSION_REQUIRED",
-    "STORE_DAMAGED",
-    "STORE_FAILED",
-    "STORE_POISONED",
-    "TICKET_BUDGET",
-    "TICKET_EXPIRED",
-    "TICKET_FOREIGN",
-    "TICKET_FORGED",
-    "TICKET_NOT_ALLOWED",
-    "TOKEN_MALFORMED",
-    "TOKEN_REQUIRED",
-    "TOKEN_UNKNOWN",
-    "TOKEN_WRONG",
-    "TOO_FEW_NODES",
-    "TOO_MANY_ATTEMPTS",
-    "TOO_SLOW",
-    "WRONG_PASSWORD",
-    "WRONG_TOKEN",
-];
-
-/// The other reasons: mistakes of callers, and answers that belong to normal work. They are counted together.
-pub const OTHER_REASONS: [&str; 108] = [
-    "ANSWER_TOO_LARGE",
-    "ANSWER_UNREADABLE",
-    "ARCHIVE_TOO_LARGE",
-    "ARGUMENT_INVALID",
-    "AUTHORITY_FAILED",
-    "BEHIND",
-    "BUSY",
-    "CATCHING_UP",
-    "CHUNK_EMPTY",
-    "CLUSTER_UNAVAILABLE",
-    "CONSOLE_DISABLED",
-    "CONTENT_MISSING",
-    "CONTENT_TOO_LARGE",
-    "CORE_VERSION",
-    "DEADLINE_PASSED",
-    "DECOY_UNKNOWN",
-    "DESCRIPTOR_TOO_LARGE",
-    "DIRECTORY_NOT_EMPTY",
-    "ENGINE_FAILED",
-    "ENROLMENT_INVALID",
-    "FILE_EXISTS",
-    "FILE_NOT_FOUND",
-    "FINDING_UNKNOWN",
-    "HASH_INVALID",
-    "INODE",
-    "INTO_ITSELF",
-    "INVALID",
-    "INVITE_MALFORMED",
-    "INVITE_REQUIRED",
-    "IS_A_DIRECTORY",
-    "LAYOUTS_PENDING",
-    "LAYOUT_CHANGED",
-    "LAYOUT_UNSIGNED",
-    "LINK_UNKNOWN",
-    "LISTING_GONE",
-    "LOGIN_MESSAGE",
-    "MALFORMED",
-    "MEMBER_RUNNING",
-    "NAME",
-    "NAME_INVALID",
-    "NAME_TAKEN",
-    "NODE",
-    "NODE_IN_USE",
-    "NOT_APPLIED",
-    "NOT_A_DIRECTORY",
-    "NOT_A_FILE",
-    "NOT_A_REPLACEMENT",
-    "NOT_COMPARED",
-    "NOT_FOUND",
-    "NOT_INDEXED",
-    "NOT_NEXT",
-    "NOT_RESTORED",
-    "NO_CLUSTER",
-    "NO_HISTORY",
-    "NO_MEMBER",
-    "NO_RANDOMNESS",
-    "NO_SNAPSHOTS",
-    "NO_SUCH_SEAT",
-    "OBJECT",
-    "ORDER_TOO_LARGE",
-    "OTHER_HOME",
-    "PAGE_SIZE",
-    "PAGE_TOKEN",
-    "PAGE_TOKEN_INVALID",
-    "PASSWORD_INVALID",
-    "PATH_INVALID",
-    "PATTERN_TOO_LONG",
-    "PEER_UNREACHABLE",
-    "PROOF_REFUSED",
-    "PURGED",
-    "QUERIES",
-    "QUOTA_EXCEEDED",
-    "READ_FAILED",
-    "RECORD_REFUSED",
-    "REFUSED",
-    "REPLY",
-    "REPORT",
-    "REQUEST_ID_TOO_LONG",
-    "SESSION_UNKNOWN",
-    "SIGNATURE_INVALID",
-    "SLOT_RANGE",
-    "SNAPSHOT_DAMAGED",
-    "SNAPSHOT_FOREIGN",
-    "SNAPSHOT_GONE",
-    "SNAPSHOT_STALLED",
-    "SNAPSHOT_UNDER_WAY",
-    "SNAPSHOT_VERSION",
-    "STALE_REPORT",
-    "STATE_GONE",
-    "STOPPING",
-    "STREAM_MALFORMED",
-    "TAGS",
-    "TICKET_BYTES",
-    "TOO_DEEP",
-    "TOO_MANY_ALERT_SETTINGS",
-    "TOO_MANY_CHUNKS",
-    "TOO_MANY_CLAIMS",
-    "TOO_MANY_PEERS",
-    "TRANSFER_CANCELLED",
-    "TRANSFER_UNKNOWN",
-    "UNSUPPORTED",
-    "UPLOAD_FINISHED",
-    "UPLOAD_GAP",
-    "UPLOAD_INCOMPLETE",
-    "UPLOAD_UNKNOWN",
-    "USER_UNKNOWN",
-    "VERSION_CONFLICT",
-    "WRONG_RECOVERY_CODE",
-];
-
 /// Every method there is, as it stands in a call (`/package.Service/Method`), with its kind as metrics call it.
 pub fn methods() -> Vec<(String, &'static str)> {
     use prost::Message;
@@ -302,7 +128,5 @@ mod tests {
         for wanted in ["/coffer.v1.ChunkService/PutChunks", "/coffer.v1.DirectoryService/Read"] {
             assert!(methods.iter().any(|(method, _)| method == wanted), "{methods:?}");
         }
-        assert!(REFUSALS.is_sorted() && OTHER_REASONS.is_sorted());
-        assert!(OTHER_REASONS.iter().all(|reason| !REFUSALS.contains(reason)));
     }
 }

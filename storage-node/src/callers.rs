@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_service::grpc::server::ServerLimits;
-use coffer_service::grpc::status::status_with_retry;
+use coffer_service::grpc::status::{Reason, status_with_retry};
 use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::{Code, Status};
@@ -113,7 +113,7 @@ fn room_in(bound: &Arc<Semaphore>, bytes: usize) -> Result<OwnedSemaphorePermit,
     let permits = u32::try_from(bytes.max(CALL_BYTES_MIN)).unwrap_or(u32::MAX);
     Arc::clone(bound).try_acquire_many_owned(permits).map_err(|_| {
         let message = "the storage node is overloaded; try again shortly";
-        status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], OVERLOAD_PAUSE)
+        status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], OVERLOAD_PAUSE)
     })
 }
 

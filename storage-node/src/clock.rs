@@ -1,11 +1,9 @@
 //! Log time, as far as this node knows it: what the metadata group said last, moved on by the
 //! node's own monotonic clock. And what time it is for what was signed for a while.
 
-use std::sync::{Mutex, PoisonError};
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use coffer_model::time::LogTime;
 use coffer_tickets::Present;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a chunk is kept without a commit that names it, where the configuration says nothing else.
@@ -29,7 +27,7 @@ impl LogClock {
 
     /// Takes up what the metadata group said. An older saying changes nothing.
     pub(crate) fn learn(&self, time: LogTime) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if time > LogTime::ZERO && known.is_none_or(|(since, at)| time > moved_on(since, at)) {
             *known = Some((time, Instant::now()));
         }
@@ -37,7 +35,7 @@ impl LogClock {
 
     /// Log time now; none before it was ever learnt.
     pub(crate) fn now(&self) -> Option<LogTime> {
-        let known = *self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = *self.known.lock();
         known.map(|(since, at)| moved_on(since, at))
     }
 
@@ -52,8 +50,7 @@ pub(crate) fn now_unix_ms() -> u64 {
     if let Some(now) = crate::simulation::unix_ms() {
         return now;
     }
-    let since = SystemTime::now().duration_since(UNIX_EPOCH);
-    since.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    coffer_service::clock::now_ms()
 }
 
 fn moved_on(since: LogTime, at: Instant) -> LogTime {

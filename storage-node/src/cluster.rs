@@ -8,8 +8,8 @@
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use bytes::Bytes;
 use coffer_join::volume::{DESCRIPTORS, descriptor_name};
@@ -22,6 +22,7 @@ use coffer_model::signing::PublicKey;
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::moved::Moved;
 use coffer_tickets::MemberKeys;
+use parking_lot::{Mutex, RwLock};
 
 /// Where the descriptors after the first stand on the volume.
 pub(crate) const FOLDER: &str = DESCRIPTORS;
@@ -140,12 +141,12 @@ impl Cluster {
 
     /// The timeline that the node follows.
     pub(crate) fn timeline(&self) -> u64 {
-        self.followed().timeline()
+        self.followed.lock().timeline()
     }
 
     /// The timeline that valid descriptors among these lead to.
     pub(crate) fn timeline_after(&self, signed: &[Bytes]) -> u64 {
-        let mut followed = self.followed().clone();
+        let mut followed = self.followed.lock().clone();
         // `learn_descriptors` reports an invalid one.
         let _ = followed.follow(&self.id, signed);
         followed.timeline()
@@ -171,11 +172,7 @@ impl Cluster {
     }
 
     pub(crate) fn view(&self) -> View {
-        self.view.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn followed(&self) -> MutexGuard<'_, Followed> {
-        self.followed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.view.read().clone()
     }
 
     /// Whether the members did not take this node for one of the cluster's when they were asked last.
@@ -192,14 +189,14 @@ impl Cluster {
     /// check out count.
     pub(crate) fn learn_descriptors(&self, signed: &[Bytes]) -> Result<(), ClusterError> {
         for bytes in signed {
-            let mut followed = self.followed().clone();
+            let mut followed = self.followed.lock().clone();
             step(&mut followed, bytes, &self.id)?;
             let next = followed.descriptor.clone();
             // First on the volume: a node that was taken out must not serve again after a restart.
             write_atomically(&self.folder.join(descriptor_name(next.number)), bytes, PRIVATE_FILE)?;
             tracing::info!(number = next.number, "descriptor updated");
-            *self.followed() = followed;
-            let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+            *self.followed.lock() = followed;
+            let mut view = self.view.write();
             if Recovery::between(&view.descriptor, &next).is_some() {
                 // The restored state may have an earlier layout.
                 view.layouts = Arc::new([]);
@@ -217,7 +214,7 @@ impl Cluster {
         former: &[Bytes],
     ) -> Result<(), ClusterError> {
         let known = self.view();
-        let followed = self.followed().clone();
+        let followed = self.followed.lock().clone();
         let current = followed.verify_layout(current, &self.id)?;
         let version = current.version();
         let mut layouts = vec![current];
@@ -233,7 +230,7 @@ impl Cluster {
             return Ok(());
         }
         tracing::info!(version, former = layouts.len() - 1, "the layouts changed");
-        let mut view = self.view.write().unwrap_or_else(PoisonError::into_inner);
+        let mut view = self.view.write();
         view.layouts = layouts.into();
         Ok(())
     }

@@ -26,7 +26,7 @@ use coffer_model::time::LogTime;
 use coffer_proto::internal::sibling_service_client::SiblingServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as wire};
 use coffer_service::grpc::call::contained;
-use coffer_service::grpc::status::reason_of;
+use coffer_service::grpc::status::{Reason, reason_of};
 use coffer_service::observe::audit::{AuditLog, Event};
 use coffer_service::observe::metrics::{IntCounter, IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
@@ -267,7 +267,7 @@ impl<D: Disk> Completer<D> {
             Ok(()) => false,
             Err(error) => {
                 let reason = reason_of(error);
-                if reason.is_none_or(|reason| reason.code != "NOT_IN_DESCRIPTOR") {
+                if reason.is_none_or(|reason| reason.code != Reason::NotInDescriptor) {
                     return;
                 }
                 true
@@ -380,7 +380,7 @@ impl<D: Disk> Completer<D> {
                     answer.map(tonic::Response::into_inner).inspect_err(|error| {
                         later.fetch_max(later_report(error).unwrap_or(0), Ordering::Relaxed);
                         restored_knows.fetch_min(
-                            number_in(error, "RESTORED").unwrap_or(u64::MAX),
+                            number_in(error, Reason::Restored).unwrap_or(u64::MAX),
                             Ordering::Relaxed,
                         );
                     })
@@ -648,11 +648,11 @@ fn is_settled(noticed_unix_ms: u64, now_unix_ms: u64, settle_ms: u64) -> bool {
 /// The number of the later report for whose sake one was refused. A member may say any; from half of all numbers on
 /// there would soon be none left to go on with.
 fn later_report(refusal: &Status) -> Option<u64> {
-    number_in(refusal, "STALE_REPORT").filter(|number| *number < u64::MAX / 2)
+    number_in(refusal, Reason::StaleReport).filter(|number| *number < u64::MAX / 2)
 }
 
 /// The fact `number` of a refusal for this reason.
-fn number_in(refusal: &Status, code: &str) -> Option<u64> {
+fn number_in(refusal: &Status, code: Reason) -> Option<u64> {
     reason_of(refusal).filter(|reason| reason.code == code)?.metadata.get("number")?.parse().ok()
 }
 

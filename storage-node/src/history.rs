@@ -10,12 +10,12 @@
 //!
 //! [`said`] decides what an answer means, from values; the rest carries it out.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use bytes::Bytes;
 use coffer_proto::internal as wire;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::disk::Disk;
@@ -100,28 +100,24 @@ impl History {
         Ok(Self(Mutex::new(State { mark, doubt: None, turn: 0 })))
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The mark, as members are shown it.
     pub(crate) fn mark(&self) -> Option<wire::LogMark> {
-        self.state().mark.map(Into::into)
+        self.0.lock().mark.map(Into::into)
     }
 
     /// Whether what the members do not name may be forgotten.
     pub(crate) fn may_forget(&self) -> bool {
-        self.state().doubt.is_none()
+        self.0.lock().doubt.is_none()
     }
 
     /// Whether the members have another log, for certain.
     pub(crate) fn is_other(&self) -> bool {
-        self.state().doubt.is_some_and(|doubt| doubt.is_certain)
+        self.0.lock().doubt.is_some_and(|doubt| doubt.is_certain)
     }
 
     /// Another number than before says that all has to be compared anew.
     pub(crate) fn turn(&self) -> u64 {
-        self.state().turn
+        self.0.lock().turn
     }
 
     /// Takes up what a member has answered to a report with the mark.
@@ -130,7 +126,7 @@ impl History {
         answer: &wire::ReportNodeResponse,
         store: &Store<D>,
     ) -> Result<(), StoreError> {
-        let own = self.state().mark;
+        let own = self.0.lock().mark;
         let newest = answer.mark.as_ref().and_then(Mark::parse);
         match (said(own, newest, answer.other_log), newest) {
             (Said::Nothing, _) => Ok(()),
@@ -144,15 +140,15 @@ impl History {
     }
 
     async fn confirm<D: Disk>(&self, newest: Mark, store: &Store<D>) -> Result<(), StoreError> {
-        if self.state().mark != Some(newest) {
+        if self.0.lock().mark != Some(newest) {
             let store = store.clone();
             off_the_async_threads(move || store.set_mark(&newest)).await??;
-            self.state().mark = Some(newest);
+            self.0.lock().mark = Some(newest);
         }
-        let Some(doubt) = self.state().doubt else { return Ok(()) };
+        let Some(doubt) = self.0.lock().doubt else { return Ok(()) };
         // What was compared meanwhile was compared with something else. That comes first: from then on the node forgets.
         self.begin_anew(store)?;
-        self.state().doubt = None;
+        self.0.lock().doubt = None;
         if doubt.is_certain {
             tracing::info!("the members have the log again that this node has followed");
         }
@@ -161,11 +157,11 @@ impl History {
 
     fn doubt<D: Disk>(&self, is_certain: bool, store: &Store<D>) -> Result<(), StoreError> {
         let now = Instant::now();
-        let before = self.state().doubt;
+        let before = self.0.lock().doubt;
         let since = before.map_or(now, |doubt| doubt.since);
         let was_certain = before.is_some_and(|doubt| doubt.is_certain);
         let is_certain = was_certain || is_certain || now.duration_since(since) >= BEHIND_MAX;
-        self.state().doubt = Some(Doubt { since, is_certain });
+        self.0.lock().doubt = Some(Doubt { since, is_certain });
         if is_certain && !was_certain {
             tracing::error!(
                 "the metadata log differs from the one this node followed: the members were rolled back or \
@@ -189,7 +185,7 @@ impl History {
     pub(crate) fn follow_recovery<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
         store.index().remove_mark()?;
         self.begin_anew(store)?;
-        let mut state = self.state();
+        let mut state = self.0.lock();
         (state.mark, state.doubt) = (None, None);
         Ok(())
     }
@@ -197,7 +193,7 @@ impl History {
     fn begin_anew<D: Disk>(&self, store: &Store<D>) -> Result<(), StoreError> {
         // The members may not know of the last proof.
         store.index().set_proven(&Proven { layout: 0, position: 0 })?;
-        self.state().turn += 1;
+        self.0.lock().turn += 1;
         Ok(())
     }
 }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -14,6 +14,7 @@ use coffer_model::id::ChunkId;
 use coffer_model::time::LogTime;
 use coffer_service::files::{PRIVATE_FILE, sync_directory, write_atomically};
 use coffer_service::process::memory::cache_bytes;
+use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, ErrorKind, IteratorMode, Options,
     ReadOptions, WriteBatch,
@@ -442,7 +443,7 @@ impl Index {
             .put_cf(self.family(META), MARK, encode(mark))
             .map_err(|it| self.write_failed(it))?;
         self.sync()?;
-        let mut kept = self.mark_kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.mark_kept.lock();
         if kept.is_none_or(|kept| kept.elapsed() >= KEPT_MARK_AGE_MAX) {
             match write_atomically(&self.path.join(KEPT_MARK), &encode(mark), PRIVATE_FILE) {
                 Ok(()) => *kept = Some(Instant::now()),
@@ -454,7 +455,7 @@ impl Index {
 
     /// Durably removes the mark, from its file too.
     pub(crate) fn remove_mark(&self) -> Result<(), IndexError> {
-        let mut kept = self.mark_kept.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = self.mark_kept.lock();
         match std::fs::remove_file(self.path.join(KEPT_MARK)) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
             removed => removed.and_then(|()| sync_directory(&self.path)),

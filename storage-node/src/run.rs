@@ -17,6 +17,7 @@ use coffer_proto::internal::sibling_service_server::SiblingServiceServer;
 use coffer_proto::v1::chunk_service_server::ChunkServiceServer;
 use coffer_service::grpc::pieces::InPieces;
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
+use coffer_service::grpc::status::Reason;
 use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
 use coffer_service::observe::audit::{Batch, Collect, Outbox};
 use coffer_service::process::background::Background;
@@ -252,7 +253,7 @@ impl Node {
         let (tls, client_tls) = (load(ClientAuth::Required)?, load(ClientAuth::None)?);
         let watch = Watch::start(WatchOptions {
             methods: coffer_proto::methods(),
-            reasons: &coffer_proto::REFUSALS,
+            reasons: Reason::COUNTED,
             audit_log: config.audit_log.as_deref(),
             collect: Collect::Refusals,
             ..WatchOptions::new(ROLE)

@@ -17,7 +17,7 @@ use coffer_proto::{CHUNK_BYTES_PER_CALL, CHUNKS_PER_CALL, InPieces, RENEWALS_PER
 use coffer_service::grpc::pace::hold_until_taken;
 use coffer_service::grpc::pieces::attach;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::note;
 use tokio::sync::Semaphore;
 use tonic::{Code, Request, Response, Status};
@@ -67,7 +67,7 @@ impl<D: Disk> Served<D> {
             return Ok(());
         }
         let message = "this storage node was removed from the cluster";
-        Err(status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", message, &[]))
+        Err(status(Code::PermissionDenied, Reason::NotInDescriptor, message, &[]))
     }
 
     /// Whether chunks that a caller placed by the layout of a version are this node's. A caller that
@@ -79,7 +79,7 @@ impl<D: Disk> Served<D> {
             return Ok(());
         }
         let message = "the layout does not assign these chunks to this storage node";
-        Err(status(Code::FailedPrecondition, "NOT_A_HOLDER", message, &[]))
+        Err(status(Code::FailedPrecondition, Reason::NotAHolder, message, &[]))
     }
 
     /// Admits a backup process to which a member has given this grant.
@@ -93,7 +93,7 @@ impl<D: Disk> Served<D> {
         }
         Err(status(
             Code::PermissionDenied,
-            "NOT_A_BACKUP",
+            Reason::NotABackup,
             "the backup grant is invalid or has expired",
             &[],
         ))
@@ -130,37 +130,37 @@ impl<D: Disk> Served<D> {
 
 fn store_status(error: StoreError) -> Status {
     let (code, reason) = match &error {
-        StoreError::Poisoned(_) => (Code::Unavailable, "STORE_POISONED"),
-        StoreError::Stopping => (Code::Unavailable, "STOPPING"),
+        StoreError::Poisoned(_) => (Code::Unavailable, Reason::StorePoisoned),
+        StoreError::Stopping => (Code::Unavailable, Reason::Stopping),
         // Without a hint to try again: time alone makes no room.
-        StoreError::Full => (Code::ResourceExhausted, "DISK_FULL"),
-        StoreError::CapacityFull => (Code::ResourceExhausted, "CAPACITY_FULL"),
-        StoreError::TooManyFiles => (Code::Unavailable, "OVERLOADED"),
-        StoreError::Disk(_) | StoreError::NotReadBack => (Code::Unavailable, "DISK_FAILED"),
-        StoreError::Damaged(_) => (Code::DataLoss, "STORE_DAMAGED"),
+        StoreError::Full => (Code::ResourceExhausted, Reason::DiskFull),
+        StoreError::CapacityFull => (Code::ResourceExhausted, Reason::CapacityFull),
+        StoreError::TooManyFiles => (Code::Unavailable, Reason::Overloaded),
+        StoreError::Disk(_) | StoreError::NotReadBack => (Code::Unavailable, Reason::DiskFailed),
+        StoreError::Damaged(_) => (Code::DataLoss, Reason::StoreDamaged),
     };
     status(code, reason, &error.to_string(), &[])
 }
 
 fn not_ready() -> Status {
     let message = "this storage node has not reached the metadata members yet";
-    status(Code::Unavailable, "NOT_READY", message, &[])
+    status(Code::Unavailable, Reason::NotReady, message, &[])
 }
 
-fn invalid(reason: &'static str, message: &str) -> Status {
+fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
 fn parse_ids(ids: &[Bytes], most: usize) -> Result<Vec<ChunkId>, Status> {
     if ids.len() > most {
         return Err(invalid(
-            "TOO_MANY_CHUNKS",
+            Reason::TooManyChunks,
             &format!("at most {most} chunks are allowed per call"),
         ));
     }
     let parsed: Result<Vec<ChunkId>, _> =
         ids.iter().map(|id| ChunkId::try_from(id.as_ref())).collect();
-    parsed.map_err(|_| invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes"))
+    parsed.map_err(|_| invalid(Reason::ChunkIdInvalid, "a chunk ID must be 32 bytes"))
 }
 
 /// The bytes of the chunks that one call brings, if they are within the limits.
@@ -168,13 +168,13 @@ fn checked_bytes(chunks: &[Bytes]) -> Result<usize, Status> {
     let bytes: usize = chunks.iter().map(Bytes::len).sum();
     if chunks.len() > CHUNKS_PER_CALL || bytes > CHUNK_BYTES_PER_CALL + SEALED_BYTES_MAX {
         return Err(invalid(
-            "TOO_MANY_CHUNKS",
+            Reason::TooManyChunks,
             "at most 256 chunks and 4 MiB are allowed per call",
         ));
     }
     if chunks.iter().any(Bytes::is_empty) {
         // An answer that brings none would look the same.
-        return Err(invalid("CHUNK_EMPTY", "a chunk must not be empty"));
+        return Err(invalid(Reason::ChunkEmpty, "a chunk must not be empty"));
     }
     Ok(bytes)
 }
@@ -198,7 +198,7 @@ pub(crate) async fn hash_all(chunks: Vec<Bytes>) -> Result<Vec<SealedChunk<Bytes
         chunks.into_iter().map(SealedChunk::hash).collect::<Result<Vec<_>, ChunkError>>()
     });
     let hashed = hashed.await.map_err(store_status)?;
-    hashed.map_err(|error| invalid("CHUNK_TOO_LARGE", &error.to_string()))
+    hashed.map_err(|error| invalid(Reason::ChunkTooLarge, &error.to_string()))
 }
 
 /// The services for one kind of callers, as tonic wants them.
@@ -329,7 +329,8 @@ impl<D: Disk> SiblingService for Service<D> {
             .filter(|peer| peer.role() == ROLE)
             .map(|peer| NodeId::from_bytes(*peer.id()))
             .filter(|id| view.names(*id));
-        let refused = |message: &str| status(Code::PermissionDenied, "NOT_A_SIBLING", message, &[]);
+        let refused =
+            |message: &str| status(Code::PermissionDenied, Reason::NotASibling, message, &[]);
         let Some(sibling) = sibling else {
             tracing::warn!(
                 "rejected a replication request from a caller that is not a storage node of this cluster"

@@ -10,11 +10,12 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_service::grpc::channel::Channel;
 use coffer_simulation::{Host, Line, Net};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
@@ -79,7 +80,7 @@ impl Origin {
 
     /// The channel to whoever has this address.
     pub(crate) fn channel(&self, address: &str, limit: Duration) -> Channel {
-        let mut channels = self.channels.lock().unwrap();
+        let mut channels = self.channels.lock();
         let made = channels.entry(address.to_owned()).or_insert_with(|| {
             let line = Line::new(&self.net, self.host, self.alive.clone(), host_at(address));
             let endpoint = Endpoint::from_static("http://somebody");

@@ -20,8 +20,8 @@
 //! record has been read back. **Rows are changed by the writer, and quarantined by whoever reads; both
 //! under the lock `quarantines`, so that neither undoes what the other did.**
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{io, thread};
 
 use bytes::Bytes;
@@ -30,6 +30,7 @@ use coffer_model::id::{ChunkId, ClusterId, NodeId};
 use coffer_model::signing::Signer;
 use coffer_model::time::LogTime;
 use coffer_service::observe::telemetry::spawn_thread;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 use crate::disk::{Disk, Segment, Shortage, is_damage};
@@ -144,7 +145,7 @@ struct Shared<D: Disk> {
 
 impl<D: Disk> Shared<D> {
     fn lacking(&self) -> MutexGuard<'_, Option<Shortage>> {
-        self.lacking.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lacking.lock()
     }
 
     /// Notes why something is refused, and says it once.
@@ -178,7 +179,7 @@ impl<D: Disk> Shared<D> {
     }
 
     fn quarantines(&self) -> MutexGuard<'_, u64> {
-        self.quarantines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.quarantines.lock()
     }
 }
 
@@ -461,7 +462,7 @@ impl<D: Disk> Store<D> {
     /// How many bytes of shards the node offers to keep: what it may, and the volume can hold.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         let Shared { disk, segment_bytes, segments, offered, capacity_bytes, .. } = &*self.shared;
-        let mut offered = offered.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offered = offered.lock();
         // If the disk does not say it, it stays what it was.
         if let Ok(room) = disk.room() {
             *offered = Some(room.offer(segments.bytes(), *segment_bytes, *offered));
@@ -490,7 +491,7 @@ impl<D: Disk> Store<D> {
     }
 
     pub(crate) fn totals(&self) -> Totals {
-        *self.shared.totals.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.totals.lock()
     }
 
     /// Why something was refused last, if it still would be. Nobody may ask for long, and then it has passed.
@@ -519,7 +520,7 @@ impl<D: Disk> Store<D> {
 
     /// Why the store takes no writes at all until it is started again, if it does not.
     pub(crate) fn poison(&self) -> Option<Arc<str>> {
-        let poison = self.shared.poison.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let poison = self.shared.poison.lock().clone();
         poison.or_else(|| self.index().fault().map(Into::into))
     }
 }

@@ -18,7 +18,7 @@ use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::{ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::retry::{Backoff, Jitter};
-use coffer_service::grpc::status::{reason_of, retry_delay};
+use coffer_service::grpc::status::{Reason, reason_of, retry_delay};
 use coffer_service::process::health::alive_while;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::ca::{CA_FILE, CERTIFICATE_FILE, KEY_FILE, OneBoxError, new_request};
@@ -203,7 +203,7 @@ impl Application {
                 }
                 Err(refusal) => {
                     let reason = reason_of(&refusal).map(|reason| reason.code).unwrap_or_default();
-                    if matches!(reason.as_str(), "FOREIGN_VOLUME" | "ID_TAKEN") {
+                    if reason == Reason::ForeignVolume || reason == Reason::IdTaken {
                         let why = refusal.message().to_owned();
                         return Err(EnrolError::Refused { reason, why });
                     }

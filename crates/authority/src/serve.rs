@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_join::token::{JoinToken, TokenError};
@@ -17,7 +17,7 @@ use coffer_proto::internal::authority_service_server::{AuthorityService, Authori
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use coffer_service::grpc::channel::host_of;
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, ServerStats};
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_service::grpc::watch::{Watch, WatchError, WatchOptions};
 use coffer_service::observe::audit::note;
 use coffer_service::process::health::Health;
@@ -29,6 +29,7 @@ use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{
     ClientAuth, LiveTls, RELOAD_EVERY, TlsError, TlsFiles, read_certificates,
 };
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
@@ -138,7 +139,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
         .map_err(|source| Error::Listen { address: config.listen, source })?;
     let watch = Watch::start(WatchOptions {
         methods: coffer_proto::methods(),
-        reasons: &coffer_proto::REFUSALS,
+        reasons: Reason::COUNTED,
         audit_log: config.audit_log.as_deref(),
         ..WatchOptions::new(ROLE)
     })?;
@@ -287,7 +288,7 @@ impl AuthorityService for Desk {
 impl Inner {
     /// Whether the applicant has the key it names, and the join token, and may have the names it asks for.
     fn check(&self, request: &pb::EnrolRequest) -> Result<Statement, Status> {
-        let invalid = |why: &str| status(Code::InvalidArgument, "ENROLMENT_INVALID", why, &[]);
+        let invalid = |why: &str| status(Code::InvalidArgument, Reason::EnrolmentInvalid, why, &[]);
         if request.statement.len() > STATEMENT_BYTES_MAX
             || request.descriptor.len() > RECORD_BYTES_MAX
             || request.layout.len() > RECORD_BYTES_MAX
@@ -313,7 +314,7 @@ impl Inner {
         {
             return Err(status(
                 Code::PermissionDenied,
-                "ENROLMENT_DENIED",
+                Reason::EnrolmentDenied,
                 "the enrolment request is not signed with the join token and the server's key; check the join token",
                 &[],
             ));
@@ -330,7 +331,7 @@ impl Inner {
                 let shown: String = name.chars().take(128).collect();
                 return Err(status(
                     Code::PermissionDenied,
-                    "NAME_NOT_ALLOWED",
+                    Reason::NameNotAllowed,
                     "this host name is not allowed for this role; add it to `names_of` in the authority's \
                      configuration",
                     &[("name", shown)],
@@ -345,11 +346,11 @@ impl Inner {
         statement: &Statement,
         request: pb::EnrolRequest,
     ) -> Result<pb::EnrolResponse, Status> {
-        let mut founding = self.founding.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut founding = self.founding.lock();
         if !founding.is_key_of(statement) {
             return Err(status(
                 Code::PermissionDenied,
-                "ID_TAKEN",
+                Reason::IdTaken,
                 "this server ID is registered with a different key: the volume is a copy, or the request is forged",
                 &[],
             ));
@@ -396,7 +397,7 @@ impl Inner {
         let Some(cluster) = statement.cluster else { return Ok(()) };
         let foreign = |why: &str| {
             let facts = [("cluster", cluster.to_string())];
-            Err(status(Code::FailedPrecondition, "FOREIGN_VOLUME", why, &facts))
+            Err(status(Code::FailedPrecondition, Reason::ForeignVolume, why, &facts))
         };
         match founding.records() {
             Some(records) if records.cluster == cluster => Ok(()),
@@ -452,7 +453,7 @@ fn failed(error: &dyn fmt::Display) -> Status {
     tracing::error!(%error, "cannot process an enrolment request");
     status_with_retry(
         Code::Unavailable,
-        "AUTHORITY_FAILED",
+        Reason::AuthorityFailed,
         "the authority cannot process the request; check its log",
         &[],
         ASK_AGAIN,

@@ -2,9 +2,9 @@
 //! turns to send the metadata, and two of them list the chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coffer_login::{BackupSecret, Purpose};
@@ -17,12 +17,14 @@ use coffer_proto::internal::backup_service_client::BackupServiceClient;
 use coffer_proto::v1::GetDescriptorRequest;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
+use coffer_service::clock::now_ms;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::moved::Moved;
-use coffer_service::grpc::status::{cause_of, reason_of};
+use coffer_service::grpc::status::{Reason, cause_of, known_reason, reason_of};
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
@@ -71,11 +73,6 @@ pub(crate) struct Metadata {
     records: Streaming<pb::ReadMetadataResponse>,
 }
 
-pub(crate) fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
-}
-
 pub(crate) fn invalid_answer(error: impl std::fmt::Display) -> Status {
     Status::internal(format!("a server sent an invalid answer: {error}"))
 }
@@ -86,7 +83,7 @@ fn is_refusal(status: &Status) -> bool {
 
 /// Whether a member has said that its log does not contain the point that was named.
 pub(crate) fn is_other_log(status: &Status) -> bool {
-    reason_of(status).is_some_and(|reason| reason.code == "OTHER_LOG")
+    known_reason(status) == Some(Reason::OtherLog)
 }
 
 async fn next_message(
@@ -122,7 +119,7 @@ impl Cluster {
     }
 
     fn descriptor(&self) -> Descriptor {
-        self.descriptor.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.descriptor.lock().clone()
     }
 
     /// Asks one member after the other, from the place `first` on, until one answers. Returns its place too. Those that have
@@ -142,7 +139,7 @@ impl Cluster {
             .skip(first % addresses.len())
             .take(addresses.len())
             .collect();
-        let failed = || self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        let failed = || self.failed.lock();
         failed().retain(|_, at| at.elapsed() < AVOID_FOR);
         order.sort_by_cached_key(|(_, address)| failed().contains_key(*address));
         let mut failures = Vec::new();
@@ -191,7 +188,7 @@ impl Cluster {
             if latest.number == known_number {
                 return Ok(());
             }
-            *self.descriptor.lock().unwrap_or_else(PoisonError::into_inner) = latest;
+            *self.descriptor.lock() = latest;
         }
     }
 

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use coffer_crypto::backup::Recipient;
 use coffer_model::backup::BackupPoint;
+use coffer_service::clock::now_ms;
 use coffer_service::observe::metrics::{IntGauge, Metrics, MetricsError};
 use coffer_service::process::health::Health;
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::catalog::Catalog;
-use crate::cluster::{Cluster, now_ms};
+use crate::cluster::Cluster;
 use crate::destination::Destination;
 use crate::error::BackupError;
 use crate::file::Author;

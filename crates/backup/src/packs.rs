@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use coffer_model::backup::BackupPoint;
+use coffer_service::clock::now_ms;
 
 use crate::catalog::{Catalog, Span, chain, coverage, pack_name};
-use crate::cluster::{Cluster, is_other_log, now_ms};
+use crate::cluster::{Cluster, is_other_log};
 use crate::error::BackupError;
 use crate::file::{Author, Content, Reader};
 use crate::nodes::{BATCH, Nodes, id_of};

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use coffer_model::backup::BackupPoint;
+use coffer_service::clock::now_ms;
 use object_store::{ObjectMeta, ObjectStoreExt as _};
 
 use crate::catalog::{Catalog, changes_name, state_name};
-use crate::cluster::{Cluster, now_ms};
+use crate::cluster::Cluster;
 use crate::error::{BackupError, storage};
 use crate::file::{Author, Content, Reader};
 

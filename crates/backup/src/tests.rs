@@ -1,5 +1,4 @@
 //! Files and catalogs, without a cluster. `tests/chaos` has the backups and restores of real ones.
-#![expect(clippy::unwrap_used)]
 
 use std::fs;
 use std::sync::Arc;
@@ -11,12 +10,13 @@ use coffer_model::backup::BackupPoint;
 use coffer_model::id::ClusterId;
 use coffer_model::time::LogTime;
 use coffer_proto::internal::{ListChunksResponse, ListedChunk};
+use coffer_service::clock::now_ms;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
 use object_store::path::Path;
 use tempfile::TempDir;
 
 use crate::catalog::{Catalog, changes_name, pack_name, state_name};
-use crate::cluster::{now_ms, united};
+use crate::cluster::united;
 use crate::file::{Author, Content};
 use crate::{Backup, BackupError, Destination, Record, Until, sets};
 

@@ -29,7 +29,7 @@ use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::session::{Certificate, SESSION_MS_MAX, Scope, SignedCertificate};
 use coffer_model::signing::{PublicKey, Signer};
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::reason_of;
+use coffer_service::grpc::status::{Reason, known_reason};
 use tonic::{Code, Status};
 
 use crate::history::retention::Unlocked;
@@ -54,8 +54,6 @@ mod signing;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use renewal::NewKeys;
 
-/// The reason of a refusal because a login's first step was made elsewhere or too long ago.
-const LOGIN_EXPIRED: &str = "LOGIN_EXPIRED";
 /// How often a login begins anew because the member that began it is gone.
 const LOGIN_ATTEMPTS: u32 = 3;
 /// How often a session is signed anew because log time was guessed wrong.
@@ -154,7 +152,10 @@ impl Engine {
     /// The state of the cluster.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
-        self.transport.get_status().await.map_err(|status| ClientError::of_status(&status))
+        self.transport
+            .get_status(None, pb::GetStatusRequest {})
+            .await
+            .map_err(|status| ClientError::of_status(&status))
     }
 
     /// Which storage nodes are within reach of this machine; none where it is not known.
@@ -167,7 +168,7 @@ impl Engine {
     #[boxed]
     pub async fn server_version(&self) -> Result<String, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.pinned.descriptor()?.number };
-        let answer = self.transport.get_descriptor(request).await;
+        let answer = self.transport.get_descriptor(None, request).await;
         Ok(answer.map_err(|status| ClientError::of_status(&status))?.version)
     }
 
@@ -280,7 +281,7 @@ impl Engine {
     pub async fn take_up(&self, token: &BearerToken) -> Result<Session, ClientError> {
         let hash = token.session().as_hash().as_bytes().to_vec();
         let request = pb::GetSealedSessionRequest { certificate_hash: hash.into() };
-        let answer = match self.transport.get_sealed_session(request).await {
+        let answer = match self.transport.get_sealed_session(None, request).await {
             Ok(answer) => answer,
             Err(status) if status.code() == Code::NotFound => {
                 return Err(ClientError::NoSuchSession);
@@ -360,7 +361,7 @@ impl Engine {
         let code = RecoveryCode::parse(code)?;
         let cluster = self.pinned.cluster;
         let request = pb::GetKeyringRequest { name: name.to_string() };
-        let answer = self.transport.get_keyring(request).await;
+        let answer = self.transport.get_keyring(None, request).await;
         let answer = answer.map_err(|status| match status.code() {
             Code::NotFound => ClientError::NotFound { what: format!("the user {name}") },
             _ => ClientError::of_status(&status),
@@ -491,7 +492,7 @@ impl Engine {
             message: message.into(),
             own_credential: true,
         };
-        let answer = self.transport.start_registration(request).await;
+        let answer = self.transport.start_registration(None, request).await;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let identity = LoginIdentity { cluster: self.pinned.cluster, name: name.clone() };
         let response = answer.message.clone();
@@ -535,7 +536,7 @@ impl Engine {
         let password = parse_password(password)?;
         let (state, message) = login_start(&password).map_err(ClientError::from)?;
         let request = pb::StartLoginRequest { name: name.to_string(), message: message.into() };
-        let started = self.transport.start_login(request).await;
+        let started = self.transport.start_login(None, request).await;
         let started = started.map_err(LoginStop::of_status)?;
         let identity = LoginIdentity { cluster: self.pinned.cluster, name: name.clone() };
         let finished = tokio::task::spawn_blocking(move || {
@@ -544,7 +545,7 @@ impl Engine {
         let finished = finished.await.map_err(|_| ClientError::Stopped)?;
         let (message, export_key) = finished.map_err(ClientError::from)?;
         let request = pb::FinishLoginRequest { attempt: started.attempt, message: message.into() };
-        let answer = self.transport.finish_login(request).await;
+        let answer = self.transport.finish_login(None, request).await;
         let answer = answer.map_err(LoginStop::of_status)?;
         let clock = LogClock::default();
         clock.note(answer.log_time_ms);
@@ -674,7 +675,7 @@ enum LoginStop {
 
 impl LoginStop {
     fn of_status(status: Status) -> Self {
-        let unknown = reason_of(&status).is_some_and(|reason| reason.code == LOGIN_EXPIRED);
+        let unknown = known_reason(&status) == Some(Reason::LoginExpired);
         if unknown || matches!(status.code(), Code::NotFound | Code::Aborted) {
             return Self::BeginAnew(status);
         }

@@ -91,14 +91,17 @@ impl Administration {
     /// The state of the cluster.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
-        self.transport.get_status().await.map_err(|status| ClientError::of_status(&status))
+        self.transport
+            .get_status(None, pb::GetStatusRequest {})
+            .await
+            .map_err(|status| ClientError::of_status(&status))
     }
 
     /// The layouts, checked.
     #[boxed]
     pub async fn layouts(&self) -> Result<Layouts, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let answer = self.transport.get_descriptor(request).await;
+        let answer = self.transport.get_descriptor(None, request).await;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let verify = |signed: &[u8]| {
             self.followed
@@ -114,7 +117,7 @@ impl Administration {
     pub async fn users(
         &self,
         after: &str,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
     ) -> Result<Vec<pb::RegisteredUser>, ClientError> {
         let signed_until_ms = own_ms().saturating_add(USER_QUERY_MS_MAX / 2);
         let query = UserQuery { after: after.to_owned(), page_size: 0, signed_until_ms };
@@ -126,7 +129,7 @@ impl Administration {
         let UserQuery { after, page_size, signed_until_ms } = query;
         let signature = Some(signature);
         let request = pb::ListUsersRequest { after, page_size, signed_until_ms, signature };
-        let answer = self.transport.list_users(request).await;
+        let answer = self.transport.list_users(None, request).await;
         Ok(answer.map_err(|status| ClientError::of_status(&status))?.users)
     }
 
@@ -164,7 +167,7 @@ impl Administration {
     pub async fn sign(
         &self,
         proposal: &mut Proposal,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
     ) -> Result<Review, ClientError> {
         let review = proposal.sign(self.present().await?.borrowed(), administrator)?;
         self.check_user(&review).await?;
@@ -180,7 +183,7 @@ impl Administration {
             Signed::Descriptor(descriptor) => {
                 let descriptor = encode(&descriptor).into();
                 let request = pb::ChangeDescriptorRequest { descriptor };
-                self.transport.change_descriptor(request).await.map_err(refused)?;
+                self.transport.change_descriptor(None, request).await.map_err(refused)?;
                 self.follow().await?;
                 Ok(Affected::default())
             }
@@ -194,7 +197,7 @@ impl Administration {
                     .collect();
                 let request = pb::GiveOrderRequest { order: bytes.into(), signatures };
                 let pb::GiveOrderResponse { shared_by, groups_without_admin, .. } =
-                    self.transport.give_order(request).await.map_err(refused)?;
+                    self.transport.give_order(None, request).await.map_err(refused)?;
                 Ok(Affected { shared_by, groups_without_admin })
             }
         }
@@ -241,7 +244,7 @@ impl Administration {
         layout: &Layout,
     ) -> Result<(), ClientError> {
         let layout = layout.sign(&self.cluster, administrator).into();
-        let changed = self.transport.change_layout(pb::ChangeLayoutRequest { layout }).await;
+        let changed = self.transport.change_layout(None, pb::ChangeLayoutRequest { layout }).await;
         changed.map(|_| ()).map_err(|status| ClientError::of_status(&status))
     }
 
@@ -265,7 +268,7 @@ impl Administration {
         administrators: &[PublicKey],
     ) -> Result<bool, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
-        let answer = self.transport.get_descriptor(request).await;
+        let answer = self.transport.get_descriptor(None, request).await;
         let answer = answer.map_err(|status| ClientError::of_status(&status))?;
         let is_theirs = |signed: &[u8]| Layout::is_signed_by(signed, &self.cluster, administrators);
         let mut former = answer.former_layouts.iter();

@@ -81,7 +81,7 @@ impl Session {
     /// The state of the cluster.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
-        let status = self.connection().transport.get_status().await;
+        let status = self.connection().transport.get_status(None, pb::GetStatusRequest {}).await;
         status.map_err(|status| ClientError::of_status(&status))
     }
 

@@ -4,8 +4,8 @@
 #![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::Bytes;
 use coffer_crypto::keyring::{Keyring, KeyringKey, KeyringOwner, RecoveryCode, SealedKeyring};
@@ -37,7 +37,8 @@ use coffer_model::signing::{Domain, Signer};
 use coffer_model::ticket::{Grant, Ticket};
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
+use parking_lot::{Mutex, MutexGuard};
 use tonic::{Code, Status};
 
 use crate::account::{AccountOptions, Engine, NewKeys, register_op};
@@ -261,7 +262,7 @@ impl FakeCluster {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     pub(crate) fn pinned(&self) -> Pinned {
@@ -344,7 +345,7 @@ impl FakeCluster {
     }
 
     pub(crate) fn calls(&self, name: &'static str) -> u64 {
-        self.calls.lock().unwrap().get(name).copied().unwrap_or(0)
+        self.calls.lock().get(name).copied().unwrap_or(0)
     }
 
     /// Loses chunks on all nodes, those for which `lose` says so.
@@ -370,11 +371,11 @@ impl FakeCluster {
     }
 
     fn called(&self, name: &'static str) {
-        *self.calls.lock().unwrap().entry(name).or_default() += 1;
+        *self.calls.lock().entry(name).or_default() += 1;
     }
 
     fn fail_during(&self, outage: Outage) -> Result<(), Status> {
-        if *self.outage.lock().unwrap() == Some(outage) {
+        if *self.outage.lock() == Some(outage) {
             return Err(Status::unavailable("an outage"));
         }
         Ok(())
@@ -786,16 +787,16 @@ fn refused(error: QueryError) -> Status {
     match error {
         QueryError::Denied => Status::permission_denied("not allowed"),
         QueryError::NotFound => Status::not_found("not found"),
-        QueryError::Purged => status(Code::FailedPrecondition, "PURGED", "purged", &[]),
+        QueryError::Purged => status(Code::FailedPrecondition, Reason::Purged, "purged", &[]),
         QueryError::NoHistory { .. } => {
-            status(Code::FailedPrecondition, "NO_HISTORY", "no history", &[])
+            status(Code::FailedPrecondition, Reason::NoHistory, "no history", &[])
         }
         other => Status::failed_precondition(other.to_string()),
     }
 }
 
 fn tampered<T>(tamper: &Tamper<T>, mut answer: T) -> T {
-    if let Some(tamper) = tamper.lock().unwrap().as_mut() {
+    if let Some(tamper) = tamper.lock().as_mut() {
         tamper(&mut answer);
     }
     answer
@@ -805,7 +806,7 @@ impl FakeCluster {
     fn submit_now(&self, request: &pb::SubmitRequest) -> Result<pb::SubmitResponse, Status> {
         self.called("submit");
         self.fail_during(Outage::Unreachable)?;
-        let answer = self.on_submit.lock().unwrap().as_mut().and_then(|hook| hook());
+        let answer = self.on_submit.lock().as_mut().and_then(|hook| hook());
         if let Some(answer) = answer {
             return Err(answer);
         }
@@ -818,7 +819,7 @@ impl FakeCluster {
             Reply::Refused(rejection) => {
                 let facts = [("rejection", hex::encode(encode(&rejection)))];
                 let code = Code::FailedPrecondition;
-                Err(status(code, "BUNDLE_REJECTED", &rejection.to_string(), &facts))
+                Err(status(code, Reason::BundleRejected, &rejection.to_string(), &facts))
             }
             Reply::System => panic!("a reply to something else"),
         }
@@ -872,7 +873,7 @@ impl FakeCluster {
                 let lost = self.snapshots_lost.load(Ordering::Relaxed);
                 if lost > 0 {
                     self.snapshots_lost.store(lost - 1, Ordering::Relaxed);
-                    return Err(status(Code::Aborted, "SNAPSHOT_GONE", "list again", &[]));
+                    return Err(status(Code::Aborted, Reason::SnapshotGone, "list again", &[]));
                 }
                 let tables = revision.parse().ok().and_then(|it| state.snapshots.get(&it));
                 let page = tables.cloned().zip(tag.parse::<NameTag>().ok().map(Some));
@@ -880,7 +881,7 @@ impl FakeCluster {
             }
         };
         let revision = query::revision(&tables).unwrap();
-        let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock().unwrap());
+        let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock());
         let (who, directory, want) =
             (caller.principal, inode(&request.directory), want(request.want));
         let found = match request.at {
@@ -930,7 +931,7 @@ impl FakeCluster {
         let state = self.state();
         let caller = self.principal(&state.tables, session)?;
         let before = request.page_token.parse().ok();
-        let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock().unwrap());
+        let size = usize::try_from(request.page_size).unwrap().min(*self.page_max.lock());
         let (found, next) =
             query::versions(&state.tables, caller.principal, &inode(&request.inode), before, size)
                 .map_err(refused)?;
@@ -1047,36 +1048,36 @@ impl Transport for FakeCluster {
 
     fn read<'a>(
         &'a self,
-        session: &'a Credentials,
+        session: Option<&'a Credentials>,
         request: pb::ReadRequest,
     ) -> Answer<'a, pb::ReadResponse> {
-        ready(self.read_now(session, request).map(|it| tampered(&self.on_read, it)))
+        ready(self.read_now(session.unwrap(), request).map(|it| tampered(&self.on_read, it)))
     }
 
     fn list<'a>(
         &'a self,
-        session: &'a Credentials,
+        session: Option<&'a Credentials>,
         request: pb::ListRequest,
     ) -> Answer<'a, pb::ListResponse> {
-        ready(self.list_now(session, request).map(|it| tampered(&self.on_list, it)))
+        ready(self.list_now(session.unwrap(), request).map(|it| tampered(&self.on_list, it)))
     }
 
     fn list_versions<'a>(
         &'a self,
-        session: &'a Credentials,
+        session: Option<&'a Credentials>,
         request: pb::ListVersionsRequest,
     ) -> Answer<'a, pb::ListVersionsResponse> {
-        ready(self.versions_now(session, &request))
+        ready(self.versions_now(session.unwrap(), &request))
     }
 
     fn issue_write_ticket<'a>(
         &'a self,
-        session: &'a Credentials,
+        session: Option<&'a Credentials>,
         request: pb::IssueWriteTicketRequest,
     ) -> Answer<'a, pb::IssueWriteTicketResponse> {
         let state = self.state();
         let log_time_ms = query::log_time(&state.tables).unwrap().unix_ms();
-        let answer = self.principal(&state.tables, session).and_then(|caller| {
+        let answer = self.principal(&state.tables, session.unwrap()).and_then(|caller| {
             let home = query::write_home(&state.tables, caller.principal, &inode(&request.inode));
             let grant = Grant::Write { home: home.map_err(refused)?, bytes_max: request.bytes };
             Ok(pb::IssueWriteTicketResponse { ticket: self.ticket(&caller, grant), log_time_ms })
@@ -1084,36 +1085,11 @@ impl Transport for FakeCluster {
         ready(answer)
     }
 
-    fn start_registration(
-        &self,
-        _: pb::StartRegistrationRequest,
-    ) -> Answer<'_, pb::StartRegistrationResponse> {
-        unused()
-    }
-
-    fn start_login(&self, _: pb::StartLoginRequest) -> Answer<'_, pb::StartLoginResponse> {
-        unused()
-    }
-
-    fn finish_login(&self, _: pb::FinishLoginRequest) -> Answer<'_, pb::FinishLoginResponse> {
-        unused()
-    }
-
-    fn get_keyring(&self, _: pb::GetKeyringRequest) -> Answer<'_, pb::GetKeyringResponse> {
-        unused()
-    }
-
-    fn get_sealed_session(
-        &self,
-        _: pb::GetSealedSessionRequest,
-    ) -> Answer<'_, pb::GetSealedSessionResponse> {
-        unused()
-    }
-
-    fn get_descriptor(
-        &self,
+    fn get_descriptor<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
         request: pb::GetDescriptorRequest,
-    ) -> Answer<'_, pb::GetDescriptorResponse> {
+    ) -> Answer<'a, pb::GetDescriptorResponse> {
         let later = self
             .state()
             .successors
@@ -1124,7 +1100,11 @@ impl Transport for FakeCluster {
         Box::pin(async { Ok(pb::GetDescriptorResponse { successors, ..Default::default() }) })
     }
 
-    fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {
+    fn get_status<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
+        _: pb::GetStatusRequest,
+    ) -> Answer<'a, pb::GetStatusResponse> {
         let policy = query::policy(&self.state().tables).unwrap();
         let (purge_hold_ms, retention_ms) = (Some(policy.hold_ms), policy.retention_ms);
         let status = pb::GetStatusResponse { purge_hold_ms, retention_ms, ..Default::default() };
@@ -1151,21 +1131,30 @@ impl Transport for FakeCluster {
         }))
     }
 
-    fn list_events<'a>(
-        &'a self,
-        _: Option<&'a Credentials>,
-        _: pb::ListEventsRequest,
-    ) -> Answer<'a, pb::ListEventsResponse> {
-        unused()
-    }
-
     fn report_finding<'a>(
         &'a self,
-        _: &'a Credentials,
+        _: Option<&'a Credentials>,
         report: pb::ReportFindingRequest,
     ) -> Answer<'a, pb::ReportFindingResponse> {
-        self.reports.lock().unwrap().push(report);
+        self.reports.lock().push(report);
         Box::pin(std::future::ready(Ok(pb::ReportFindingResponse {})))
+    }
+
+    fn find_sources<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
+        request: pb::FindSourcesRequest,
+    ) -> Answer<'a, pb::FindSourcesResponse> {
+        ready(Ok(self.sources_now(request)))
+    }
+
+    fn notify<'a>(
+        &'a self,
+        _: Option<&'a Credentials>,
+        request: pb::NotifyRequest,
+    ) -> Answer<'a, pb::NotifyResponse> {
+        self.known_peers.lock().notified.push(request.user);
+        ready(Ok(pb::NotifyResponse::default()))
     }
 
     fn put_chunks<'a>(
@@ -1174,7 +1163,7 @@ impl Transport for FakeCluster {
         _: &'a [ChunkId],
         request: pb::PutChunksRequest,
     ) -> Answer<'a, pb::PutChunksResponse> {
-        let refusal = self.before_put.lock().unwrap().as_mut().and_then(|hook| hook());
+        let refusal = self.before_put.lock().as_mut().and_then(|hook| hook());
         ready(refusal.map_or_else(|| Ok(self.put_now(request)), Err))
     }
 
@@ -1183,7 +1172,7 @@ impl Transport for FakeCluster {
         _: &'a Credentials,
         request: pb::GetChunksRequest,
     ) -> Answer<'a, pb::GetChunksResponse> {
-        let refusal = self.before_get.lock().unwrap().as_mut().and_then(|hook| hook());
+        let refusal = self.before_get.lock().as_mut().and_then(|hook| hook());
         let get =
             || self.get_now(request).ok_or_else(|| Status::permission_denied("invalid ticket"));
         ready(refusal.map_or_else(get, Err))
@@ -1210,6 +1199,6 @@ impl Transport for FakeCluster {
     }
 
     fn takes_from_peers(&self) -> bool {
-        !self.known_peers.lock().unwrap().sources.is_empty()
+        !self.known_peers.lock().sources.is_empty()
     }
 }

@@ -267,7 +267,7 @@ async fn listings_go_through_all_pages_and_begin_anew_when_their_snapshot_is_gon
     for number in 0..23 {
         world.put(&format!("/ada/{number:02}"), b"x").await;
     }
-    *world.cluster.page_max.lock().unwrap() = 5;
+    *world.cluster.page_max.lock() = 5;
     world.cluster.snapshots_lost.store(3, Ordering::Relaxed);
     let names: Vec<String> = world
         .session
@@ -287,7 +287,7 @@ async fn listings_go_through_all_pages_and_begin_anew_when_their_snapshot_is_gon
 fn count_entries(world: &World) -> Arc<AtomicU64> {
     let given = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&given);
-    *world.cluster.on_list.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_list.lock() = Some(Box::new(move |answer| {
         counted.fetch_add(answer.entries.len() as u64, Ordering::Relaxed);
     }));
     given
@@ -299,7 +299,7 @@ async fn a_directory_that_is_known_is_listed_again_by_what_has_changed_in_it() {
     for number in 0..90 {
         world.put(&format!("/ada/{number:02}"), b"x").await;
     }
-    *world.cluster.page_max.lock().unwrap() = 40;
+    *world.cluster.page_max.lock() = 40;
     let (home, given) = (path("/ada"), count_entries(&world));
     let first = world.session.list(&home, false).await.unwrap();
     assert_eq!(given.swap(0, Ordering::Relaxed), 90);
@@ -341,7 +341,7 @@ async fn versions_are_kept_listed_and_restored() {
         world.put("/ada/file", content).await;
     }
     let session = &world.session;
-    *world.cluster.page_max.lock().unwrap() = 2;
+    *world.cluster.page_max.lock() = 2;
     let versions = session.versions(&path("/ada/file")).await.unwrap();
     assert_eq!(versions.iter().map(|it| it.version).collect::<Vec<_>>(), [3, 2, 1]);
     for (number, content) in (1u64..).zip(&contents) {
@@ -530,7 +530,7 @@ async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again()
     fs::write(&local, noise(3 * MIB, 1)).unwrap();
     let cluster = Arc::clone(&world.cluster);
     let mut stored = 0;
-    *world.cluster.on_put.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
         stored += answer.stored.len();
         if stored == 3 {
             // The last chunk is stored: time passes, and one is lost before the commit.
@@ -606,7 +606,7 @@ async fn a_late_commit_of_a_stream_counts_only_if_every_chunk_is_there() {
         let world = World::new().await;
         let cluster = Arc::clone(&world.cluster);
         let mut stored = 0;
-        *world.cluster.on_put.lock().unwrap() = Some(Box::new(move |answer| {
+        *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
             stored += answer.stored.len();
             if stored == 3 {
                 cluster.tick(START_MS + 3 * KEEP_MS);
@@ -637,9 +637,9 @@ async fn an_interrupted_upload_goes_on_where_it_was() {
     let target = path("/ada/file");
     let options = PutOptions::standard();
     let refuse = || Some(tonic::Status::internal("stopped"));
-    *world.cluster.on_submit.lock().unwrap() = Some(Box::new(refuse));
+    *world.cluster.on_submit.lock() = Some(Box::new(refuse));
     world.session.put_file(&local, &target, &options, &Silent).await.unwrap_err();
-    *world.cluster.on_submit.lock().unwrap() = None;
+    *world.cluster.on_submit.lock() = None;
     assert_eq!(world.cluster.chunk_count(), 8);
     let mut lost = false;
     world.cluster.lose_chunks(|_| !std::mem::replace(&mut lost, true));
@@ -688,12 +688,12 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
     let options = PutOptions { class: Some(ChunkClass::Small), ..PutOptions::standard() };
     // The first part is staged, the second is not.
     let mut submitted = 0;
-    *world.cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
+    *world.cluster.on_submit.lock() = Some(Box::new(move || {
         submitted += 1;
         (submitted > 1).then(|| tonic::Status::internal("stopped"))
     }));
     world.session.put_file(&local, &target, &options, &Silent).await.unwrap_err();
-    *world.cluster.on_submit.lock().unwrap() = None;
+    *world.cluster.on_submit.lock() = None;
 
     let again = world.again("state").await;
     let before = world.cluster.calls("submit");

@@ -5,16 +5,16 @@
 //! those whose failure may pass; it may do so because every call of the sealed API can be repeated.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use coffer_crypto::sign::SessionKey;
 use coffer_model::answer::Method;
 use coffer_model::id::{ChunkId, ClusterId};
 use coffer_model::session::{CertificateHash, PROOF_MS_MAX, SessionProof};
 use coffer_model::signing::Signer;
-use coffer_proto::v1 as pb;
+use coffer_proto::{unary_rpcs, v1 as pb};
 use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
 use tonic::Status;
 
 mod addresses;
@@ -37,8 +37,30 @@ pub use unreached::{way_out, when_waiting};
 /// What a call comes to.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
+/// Declares a trait method that forwards to `self.delegate()`. Without one, it answers as a release that lacks the RPC.
+macro_rules! declare_rpc {
+    ($service:ident, $method:ident($request:ident) -> $response:ident, $auth:ident, $retry:ident) => {
+        fn $method<'a>(
+            &'a self,
+            session: Option<&'a Credentials>,
+            request: pb::$request,
+        ) -> Answer<'a, pb::$response> {
+            match self.delegate() {
+                Some(delegate) => delegate.$method(session, request),
+                None => unimplemented(),
+            }
+        }
+    };
+}
+
 /// The sealed API of a cluster.
 pub trait Transport: Send + Sync + 'static {
+    unary_rpcs!([directory, login, cluster, admin, audit, peers], declare_rpc);
+
+    /// The transport that handles the unary RPCs that this one does not implement.
+    fn delegate(&self) -> Option<&dyn Transport> {
+        None
+    }
     /// Makes a call whose answer a member signs. A transport without it stands for a cluster that does not sign.
     fn ask<'a>(
         &'a self,
@@ -50,95 +72,6 @@ pub trait Transport: Send + Sync + 'static {
     }
     /// Has the next calls use a new connection, to another gateway if there is one.
     fn change_gateway(&self) {}
-    /// Applies a bundle. A submission signed by an identity needs no session.
-    fn submit<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::SubmitRequest,
-    ) -> Answer<'a, pb::SubmitResponse>;
-    /// Answers queries.
-    fn read<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ReadRequest,
-    ) -> Answer<'a, pb::ReadResponse>;
-    /// Lists a directory.
-    fn list<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListRequest,
-    ) -> Answer<'a, pb::ListResponse>;
-    /// Lists the versions of a file.
-    fn list_versions<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListVersionsRequest,
-    ) -> Answer<'a, pb::ListVersionsResponse>;
-    /// Asks for a ticket to store chunks.
-    fn issue_write_ticket<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::IssueWriteTicketRequest,
-    ) -> Answer<'a, pb::IssueWriteTicketResponse>;
-    /// First step of a registration.
-    fn start_registration(
-        &self,
-        request: pb::StartRegistrationRequest,
-    ) -> Answer<'_, pb::StartRegistrationResponse>;
-    /// First step of a login.
-    fn start_login(&self, request: pb::StartLoginRequest) -> Answer<'_, pb::StartLoginResponse>;
-    /// Second step of a login.
-    fn finish_login(&self, request: pb::FinishLoginRequest) -> Answer<'_, pb::FinishLoginResponse>;
-    /// A user's sealed keyring, without a login.
-    fn get_keyring(&self, request: pb::GetKeyringRequest) -> Answer<'_, pb::GetKeyringResponse>;
-    /// The session of a bearer token, sealed.
-    fn get_sealed_session(
-        &self,
-        request: pb::GetSealedSessionRequest,
-    ) -> Answer<'_, pb::GetSealedSessionResponse>;
-    /// The signed records of the cluster.
-    fn get_descriptor(
-        &self,
-        request: pb::GetDescriptorRequest,
-    ) -> Answer<'_, pb::GetDescriptorResponse>;
-    /// The state of the cluster.
-    fn get_status(&self) -> Answer<'_, pb::GetStatusResponse>;
-    /// A user's home, and what it uses where the session is that user's.
-    fn find_home<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::FindHomeRequest,
-    ) -> Answer<'a, pb::FindHomeResponse>;
-    /// Lines of the cluster's audit log. Without a session an administrator has signed the request.
-    fn list_events<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::ListEventsRequest,
-    ) -> Answer<'a, pb::ListEventsResponse>;
-    /// Findings of attack detection. Without a session an administrator has signed the request.
-    fn list_findings<'a>(
-        &'a self,
-        _: Option<&'a Credentials>,
-        _: pb::ListFindingsRequest,
-    ) -> Answer<'a, pb::ListFindingsResponse> {
-        unimplemented()
-    }
-    /// Makes a file a decoy.
-    fn watch_file<'a>(
-        &'a self,
-        _: &'a Credentials,
-        _: pb::WatchFileRequest,
-    ) -> Answer<'a, pb::WatchFileResponse> {
-        unimplemented()
-    }
-    /// Reports evidence of an attack.
-    fn report_finding<'a>(
-        &'a self,
-        _: &'a Credentials,
-        _: pb::ReportFindingRequest,
-    ) -> Answer<'a, pb::ReportFindingResponse> {
-        unimplemented()
-    }
     /// Stores chunks; `ids` are theirs, in the same order.
     fn put_chunks<'a>(
         &'a self,
@@ -254,14 +187,13 @@ impl Credentials {
 
     /// The same for one peer, which can show it to nobody else: its id stands in the place of the cluster's.
     pub fn proof_for(&self, audience: ClusterId) -> Vec<u8> {
-        let mut latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.latest.lock();
         // The monotonic clock stands still during a suspend.
         latest.retain(|_, (made, _)| made.elapsed().is_ok_and(|age| age < PROOF_AGE_MAX));
         if let Some((_, proof)) = latest.get(&audience) {
             return proof.clone();
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
+        let now_ms = coffer_service::clock::now_ms();
         let proof = SessionProof {
             audience,
             certificate: self.certificate,

@@ -155,7 +155,6 @@ impl FileCipher {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

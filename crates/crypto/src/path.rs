@@ -68,7 +68,6 @@ fn slot<T>(
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::keys::tests::{directory, file};

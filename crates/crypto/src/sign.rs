@@ -67,7 +67,6 @@ impl Signer for SessionKey {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

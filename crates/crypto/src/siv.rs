@@ -106,7 +106,6 @@ fn open<'a>(
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use serde_json::Value;
 

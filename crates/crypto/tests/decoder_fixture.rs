@@ -2,7 +2,7 @@
 //! does it, under fixed keys and write ids. `tests/decoder/decode.py`, written from the format documents
 //! alone, opens it. `UPDATE_EXPECT=1` rewrites the file; its schema is `tests/decoder/README.md`.
 
-#![allow(clippy::unwrap_used, missing_docs)]
+#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

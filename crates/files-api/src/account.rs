@@ -5,7 +5,7 @@ use coffer_model::name::UserName;
 use coffer_model::object::Custody;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::account_service_server::AccountService;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Note, note_of};
 use tonic::{Code, Request, Response, Status};
 use zeroize::Zeroizing;
@@ -163,7 +163,12 @@ impl AccountService for Files {
     ) -> Result<Response<pb::OpenConsoleResponse>, Status> {
         let code = take(&mut request.get_mut().code);
         let local = self.sessions.local().ok_or_else(|| {
-            status(Code::Unimplemented, "UNSUPPORTED", "only `coffer console` issues codes", &[])
+            status(
+                Code::Unimplemented,
+                Reason::Unsupported,
+                "only `coffer console` issues codes",
+                &[],
+            )
         })?;
         let token = local.open(&code, self.sessions.engine()).await?;
         Ok(Response::new(pb::OpenConsoleResponse { token: token.to_text().to_string() }))
@@ -221,7 +226,8 @@ impl AccountService for Files {
         let open = session.open_sessions().await.map_err(refused)?;
         let ended = open.iter().find(|it| it.id.as_hash().to_string() == message.id);
         let text = "you have no open session with this ID";
-        let ended = ended.ok_or_else(|| status(Code::NotFound, "SESSION_UNKNOWN", text, &[]))?;
+        let ended =
+            ended.ok_or_else(|| status(Code::NotFound, Reason::SessionUnknown, text, &[]))?;
         session.end_session(ended).await.map_err(refused)?;
         self.end_transfers(&ended.id);
         self.sessions.forget(&ended.id);

@@ -16,7 +16,7 @@ use coffer_model::object::Kind;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::caller::for_present_caller;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
@@ -26,77 +26,84 @@ const CLUSTER_PAUSE: Duration = Duration::from_secs(1);
 const ATTEMPTS_PAUSE: Duration = Duration::from_secs(30);
 
 /// An argument that cannot be used.
-pub(crate) fn invalid(reason: &'static str, message: &str) -> Status {
+pub(crate) fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
 /// Somebody who did not prove who they are.
-pub(crate) fn unauthenticated(reason: &'static str, message: &str) -> Status {
+pub(crate) fn unauthenticated(reason: Reason, message: &str) -> Status {
     status(Code::Unauthenticated, reason, message, &[])
 }
 
 /// Reads a path with the one validator there is.
 pub(crate) fn remote_path(text: &str) -> Result<RemotePath, Status> {
-    text.parse().map_err(|why: NameError| invalid("PATH_INVALID", &why.to_string()))
+    text.parse().map_err(|why: NameError| invalid(Reason::PathInvalid, &why.to_string()))
 }
 
 /// Reads the name of a user.
 pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
-    text.parse().map_err(|why: NameError| invalid("NAME_INVALID", &why.to_string()))
+    text.parse().map_err(|why: NameError| invalid(Reason::NameInvalid, &why.to_string()))
 }
 
 /// What a failure of the engine is for the caller.
 pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
-        E::NotFound { .. } => (Code::NotFound, "FILE_NOT_FOUND", "no such file or directory"),
-        E::Purged => (Code::NotFound, "PURGED", "the content at that time was purged"),
-        E::UnknownUser { .. } => (Code::NotFound, "USER_UNKNOWN", "no such user or group"),
-        E::Exists { .. } => (Code::AlreadyExists, "FILE_EXISTS", "the name already exists"),
+        E::NotFound { .. } => (Code::NotFound, Reason::FileNotFound, "no such file or directory"),
+        E::Purged => (Code::NotFound, Reason::Purged, "the content at that time was purged"),
+        E::UnknownUser { .. } => (Code::NotFound, Reason::UserUnknown, "no such user or group"),
+        E::Exists { .. } => (Code::AlreadyExists, Reason::FileExists, "the name already exists"),
         E::Conflict { .. } => (
             Code::Aborted,
-            "VERSION_CONFLICT",
+            Reason::VersionConflict,
             "the item was modified concurrently; check its current state and try again",
         ),
-        E::Denied { .. } => (Code::PermissionDenied, "NOT_YOURS", "permission denied"),
+        E::Denied { .. } => (Code::PermissionDenied, Reason::NotYours, "permission denied"),
         E::NotEmpty { .. } => {
-            (Code::FailedPrecondition, "DIRECTORY_NOT_EMPTY", "the directory is not empty")
+            (Code::FailedPrecondition, Reason::DirectoryNotEmpty, "the directory is not empty")
         }
-        E::IsAHome { .. } => {
-            (Code::FailedPrecondition, "IS_A_DIRECTORY", "cannot move or remove a home directory")
-        }
+        E::IsAHome { .. } => (
+            Code::FailedPrecondition,
+            Reason::IsADirectory,
+            "cannot move or remove a home directory",
+        ),
         E::IsADirectory { .. } => {
-            (Code::FailedPrecondition, "IS_A_DIRECTORY", "the path is a directory")
+            (Code::FailedPrecondition, Reason::IsADirectory, "the path is a directory")
         }
         E::NotADirectory { .. } => {
-            (Code::FailedPrecondition, "NOT_A_DIRECTORY", "the path is not a directory")
+            (Code::FailedPrecondition, Reason::NotADirectory, "the path is not a directory")
         }
         E::NotAFile { .. } => {
-            (Code::FailedPrecondition, "NOT_A_FILE", "the path is not a regular file")
+            (Code::FailedPrecondition, Reason::NotAFile, "the path is not a regular file")
         }
-        E::InvalidName { why, .. } => return invalid("PATH_INVALID", &why.to_string()),
-        E::Invalid { .. } => (Code::InvalidArgument, "ARGUMENT_INVALID", "invalid argument"),
+        E::InvalidName { why, .. } => return invalid(Reason::PathInvalid, &why.to_string()),
+        E::Invalid { .. } => (Code::InvalidArgument, Reason::ArgumentInvalid, "invalid argument"),
         E::InvalidArgument { field, .. } => {
             let facts = [("field", (*field).to_owned())];
-            return status(Code::InvalidArgument, "ARGUMENT_INVALID", &error.to_string(), &facts);
+            return status(
+                Code::InvalidArgument,
+                Reason::ArgumentInvalid,
+                &error.to_string(),
+                &facts,
+            );
         }
         E::CrossHome { .. } => (
             Code::FailedPrecondition,
-            "OTHER_HOME",
+            Reason::OtherHome,
             "cannot move to another home directory; copy it instead",
         ),
         E::IntoItself { .. } => {
-            (Code::InvalidArgument, "INTO_ITSELF", "cannot move a directory into itself")
+            (Code::InvalidArgument, Reason::IntoItself, "cannot move a directory into itself")
         }
         E::TooDeep { .. } => (
             Code::FailedPrecondition,
-            "TOO_DEEP",
+            Reason::TooDeep,
             "the path would exceed the maximum directory depth",
         ),
-        E::NameTaken { .. } => (Code::AlreadyExists, "NAME_TAKEN", "the user name is taken"),
+        E::NameTaken { .. } => (Code::AlreadyExists, Reason::NameTaken, "the user name is taken"),
         E::InviteRequired => (
             Code::PermissionDenied,
-            "INVITE_REQUIRED",
+            Reason::InviteRequired,
             "registration requires a valid, unused invite",
         ),
         E::KeyChanged { .. } => {
@@ -104,58 +111,62 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             tracing::error!("the cluster returned a user key that differs from the pinned key");
             let text = "this user's key has changed: someone may be impersonating them; compare fingerprints over a \
                  separate channel";
-            (Code::FailedPrecondition, "KEY_CHANGED", text)
+            (Code::FailedPrecondition, Reason::KeyChanged, text)
         }
         E::WrongPassword => {
-            (Code::Unauthenticated, "WRONG_PASSWORD", "wrong user name or password")
+            (Code::Unauthenticated, Reason::WrongPassword, "wrong user name or password")
         }
         E::WrongRecoveryCode => (
             Code::Unauthenticated,
-            "WRONG_RECOVERY_CODE",
+            Reason::WrongRecoveryCode,
             "wrong recovery code; check it for typing errors",
         ),
         E::Local { .. } | E::UnsafeSessionFile { .. } => {
             let text =
                 "cannot use the local session or state directory; run `coffer whoami` for details";
-            (Code::Internal, "ENGINE_FAILED", text)
+            (Code::Internal, Reason::EngineFailed, text)
         }
-        E::InvalidPassword { .. } => {
-            (Code::InvalidArgument, "PASSWORD_INVALID", "the password must be 1 to 1,024 bytes")
-        }
-        E::SessionExpired => {
-            (Code::Unauthenticated, "SESSION_ENDED", "session expired or revoked; log in again")
-        }
+        E::InvalidPassword { .. } => (
+            Code::InvalidArgument,
+            Reason::PasswordInvalid,
+            "the password must be 1 to 1,024 bytes",
+        ),
+        E::SessionExpired => (
+            Code::Unauthenticated,
+            Reason::SessionEnded,
+            "session expired or revoked; log in again",
+        ),
         E::Clock { .. } => {
             let text = "the gateway's clock is wrong; contact your administrator";
-            (Code::FailedPrecondition, "GATEWAY_CLOCK", text)
+            (Code::FailedPrecondition, Reason::GatewayClock, text)
         }
         E::NoSuchSession => {
-            (Code::Unauthenticated, "TOKEN_UNKNOWN", "unknown session; log in again")
+            (Code::Unauthenticated, Reason::TokenUnknown, "unknown session; log in again")
         }
-        E::WrongToken => (Code::Unauthenticated, "TOKEN_WRONG", "invalid token; log in again"),
+        E::WrongToken => (Code::Unauthenticated, Reason::TokenWrong, "invalid token; log in again"),
         E::LocalCustody => (
             Code::FailedPrecondition,
-            "LOCAL_CUSTODY",
+            Reason::LocalCustody,
             "this user's keys are in local custody; use the command line or the end-to-end encrypted API",
         ),
         E::TooManyAttempts => {
             let text = "too many login attempts for this user name; try again later";
             let code = Code::ResourceExhausted;
-            return status_with_retry(code, "TOO_MANY_ATTEMPTS", text, &[], ATTEMPTS_PAUSE);
+            return status_with_retry(code, Reason::TooManyAttempts, text, &[], ATTEMPTS_PAUSE);
         }
         E::WrongPageToken => (
             Code::InvalidArgument,
-            "PAGE_TOKEN_INVALID",
+            Reason::PageTokenInvalid,
             "the page token belongs to a different listing",
         ),
         E::ListingGone => (
             Code::Aborted,
-            "LISTING_GONE",
+            Reason::ListingGone,
             "the listing was interrupted; restart it from the first page",
         ),
         E::QuotaExceeded { .. } => (
             Code::ResourceExhausted,
-            "QUOTA_EXCEEDED",
+            Reason::QuotaExceeded,
             "quota exceeded; ask an administrator to raise it",
         ),
         E::Unavailable { .. } | E::NotDurable { .. } | E::DataMissing { .. } => {
@@ -165,7 +176,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
                 "the cluster is unavailable or has too few storage nodes; try again"
             };
             let code = Code::Unavailable;
-            return status_with_retry(code, "CLUSTER_UNAVAILABLE", text, &[], CLUSTER_PAUSE);
+            return status_with_retry(code, Reason::ClusterUnavailable, text, &[], CLUSTER_PAUSE);
         }
         E::Tampered { .. }
         | E::WrongCluster { .. }
@@ -174,7 +185,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             tracing::error!("cluster response failed verification; it may have been tampered with");
             (
                 Code::DataLoss,
-                "DATA_TAMPERED",
+                Reason::DataTampered,
                 "stored data failed verification and may have been tampered with; contact your administrator",
             )
         }
@@ -184,26 +195,26 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             );
             (
                 Code::DataLoss,
-                "ROLLED_BACK",
+                Reason::RolledBack,
                 "the cluster may have been rolled back; contact your administrator",
             )
         }
         E::OtherRelease => {
             let text =
                 "the gateway and the cluster run different releases; contact your administrator";
-            (Code::Unimplemented, "UNSUPPORTED", text)
+            (Code::Unimplemented, Reason::Unsupported, text)
         }
         E::Newer { .. } => {
             let text = "this item was written by a newer release; ask your administrator to upgrade the gateway";
-            (Code::Unimplemented, "UNSUPPORTED", text)
+            (Code::Unimplemented, Reason::Unsupported, text)
         }
         E::Unsupported { .. } => {
-            (Code::Unimplemented, "UNSUPPORTED", "the operation is not supported")
+            (Code::Unimplemented, Reason::Unsupported, "the operation is not supported")
         }
         E::Refused { .. } => {
-            (Code::FailedPrecondition, "REFUSED", "the cluster rejected the request")
+            (Code::FailedPrecondition, Reason::Refused, "the cluster rejected the request")
         }
-        _ => (Code::Internal, "ENGINE_FAILED", "internal gateway error"),
+        _ => (Code::Internal, Reason::EngineFailed, "internal gateway error"),
     };
     status(code, reason, message, &[])
 }
@@ -252,7 +263,7 @@ pub(crate) fn written(report: &Report, sha256: Bytes) -> pb::Written {
 /// A name of a directory.
 pub(crate) fn entry(directory: &RemotePath, entry: EntryInfo) -> Result<pb::File, Status> {
     let path = directory.join(entry.name.clone());
-    let path = path.map_err(|why| invalid("PATH_INVALID", &why.to_string()))?;
+    let path = path.map_err(|why| invalid(Reason::PathInvalid, &why.to_string()))?;
     Ok(pb::File { deleted: entry.deleted, ..file(&path, entry.stat) })
 }
 
@@ -302,7 +313,7 @@ pub(crate) fn moment_of(at: Option<Timestamp>, revision: u64) -> Result<Option<M
         (None, 0) => Ok(None),
         (None, revision) => Ok(Some(Moment::Revision(revision))),
         (Some(at), 0) => Ok(Some(Moment::Time(log_time("at", &at)?))),
-        _ => Err(invalid("ARGUMENT_INVALID", "specify `at` or `at_revision`, not both")),
+        _ => Err(invalid(Reason::ArgumentInvalid, "specify `at` or `at_revision`, not both")),
     }
 }
 
@@ -311,8 +322,12 @@ pub(crate) fn log_time(field: &str, at: &Timestamp) -> Result<LogTime, Status> {
     let ms =
         at.seconds.checked_mul(1000).map(|ms| ms.saturating_add(i64::from(at.nanos) / 1_000_000));
     let ms = ms.and_then(|ms| u64::try_from(ms).ok());
-    let why =
-        || invalid("ARGUMENT_INVALID", &format!("`{field}` must be a valid time in or after 1970"));
+    let why = || {
+        invalid(
+            Reason::ArgumentInvalid,
+            &format!("`{field}` must be a valid time in or after 1970"),
+        )
+    };
     Ok(LogTime::from_unix_ms(ms.ok_or_else(why)?))
 }
 
@@ -321,7 +336,7 @@ pub(crate) fn nanoseconds(at: &Timestamp) -> Result<i64, Status> {
     let nanos = Some(i64::from(at.nanos)).filter(|nanos| (0..1_000_000_000).contains(nanos));
     let seconds = at.seconds.checked_mul(1_000_000_000);
     let both = seconds.zip(nanos).and_then(|(seconds, nanos)| seconds.checked_add(nanos));
-    both.ok_or_else(|| invalid("ARGUMENT_INVALID", "`modified_at` is out of range"))
+    both.ok_or_else(|| invalid(Reason::ArgumentInvalid, "`modified_at` is out of range"))
 }
 
 /// What a path leads to.
@@ -375,7 +390,7 @@ fn timestamp(ns: i64) -> Timestamp {
 /// An invite as it is written; none where it is left out.
 pub(super) fn invite_of(text: &str) -> Result<Option<Vec<u8>>, Status> {
     let invite = Some(text).filter(|text| !text.is_empty()).map(hex::decode).transpose();
-    invite.map_err(|_| invalid("INVITE_MALFORMED", "the invite must be hexadecimal"))
+    invite.map_err(|_| invalid(Reason::InviteMalformed, "the invite must be hexadecimal"))
 }
 
 #[cfg(test)]
@@ -410,7 +425,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_named_and_keeps_its_reason() {
-        let full = status(Code::ResourceExhausted, "DISK_FULL", "full", &[]);
+        let full = status(Code::ResourceExhausted, Reason::DiskFull, "full", &[]);
         let refused = refusal(&ClientError::of_status(&full));
         assert!(refused.message().starts_with("the cluster is out of space"), "{refused:?}");
         assert!(reason_of(&refused).is_some_and(|reason| reason.code == "CLUSTER_UNAVAILABLE"));

@@ -3,16 +3,17 @@
 
 use std::io::{self, Write};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_client::{ClientError, FileReader, Session, Visit};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use coffer_service::grpc::caller::for_present_caller;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use futures_util::FutureExt;
 use futures_util::stream::{self, StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use rawzip::ZipArchiveWriter;
 use rawzip::time::UtcDateTime;
 use tokio::sync::mpsc;
@@ -70,7 +71,7 @@ struct Output {
 
 impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.buffer.lock().unwrap_or_else(PoisonError::into_inner).write(bytes)
+        self.buffer.lock().write(bytes)
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -81,7 +82,7 @@ impl Write for Output {
 impl Output {
     async fn send_at_least(&self, count: usize) {
         let bytes = {
-            let mut buffer = self.buffer.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut buffer = self.buffer.lock();
             (buffer.len() >= count).then(|| std::mem::take(&mut *buffer))
         };
         if let Some(bytes) = bytes {
@@ -140,7 +141,7 @@ fn entry_name(visit: &Visit) -> String {
 fn broken(_: impl std::error::Error) -> Status {
     status(
         Code::FailedPrecondition,
-        "ARCHIVE_TOO_LARGE",
+        Reason::ArchiveTooLarge,
         "a path is too long for a zip archive",
         &[],
     )
@@ -185,7 +186,7 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
         directory_bytes += ENTRY_BYTES + name.len();
         if directory_bytes > DIRECTORY_BYTES_MAX {
             let text = "too many items for one archive; download parts, or use `coffer get -r`";
-            return Err(status(Code::FailedPrecondition, "ARCHIVE_TOO_LARGE", text, &[]));
+            return Err(status(Code::FailedPrecondition, Reason::ArchiveTooLarge, text, &[]));
         }
         match item {
             Item::Skipped(why) => skipped += &format!("{name:?}: {why}\n"),

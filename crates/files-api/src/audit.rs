@@ -1,13 +1,13 @@
 //! The audit log, findings and decoys for users in gateway custody: merged across members, and with paths.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use coffer_client::{AuditEvent, ClientError, Session};
 use coffer_model::audit::EventQuery;
 use coffer_model::id::InodeId;
 use coffer_model::name::RemotePath;
 use coffer_proto::{EVENT_FILTERS_MAX, v1 as pb};
+use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::Decision;
 use tonic::{Request, Response, Status};
 
@@ -123,8 +123,7 @@ async fn newest_first(
         "" => Some(query.until_ms).filter(|until| *until > 0).unwrap_or(u64::MAX),
         token => token.parse().map_err(|_| ClientError::WrongPageToken)?,
     };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let mut anchor = end.min(u64::try_from(now.as_millis()).unwrap_or(u64::MAX));
+    let mut anchor = end.min(coffer_service::clock::now_ms());
     let (size, mut page, mut width, mut bytes) =
         (page_size(request.page_size) as usize, Page::default(), 60_000_u64, 0);
     for _ in 0..WINDOWS_MAX {
@@ -166,7 +165,7 @@ async fn newest_first(
 }
 
 fn query_of(message: &pb::ListEventsRequest) -> Result<EventQuery, Status> {
-    let argument = |text| invalid("ARGUMENT_INVALID", text);
+    let argument = |text| invalid(Reason::ArgumentInvalid, text);
     if message.inodes.len() > EVENT_FILTERS_MAX || message.actions.len() > EVENT_FILTERS_MAX {
         return Err(argument("at most 64 inodes or actions are allowed per query"));
     }

@@ -1,11 +1,12 @@
 //! The SHA-256 of plain content, by which a client can compare it with its own file. The cluster keeps none: it is computed
 //! while content passes through here, and where somebody asks for it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_client::PieceStream;
 use futures_util::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
 /// The digest of content that is there as a whole.
@@ -25,12 +26,12 @@ impl PassingDigest {
     }
 
     pub(crate) fn take(&self, bytes: &[u8]) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).update(bytes);
+        self.0.lock().update(bytes);
     }
 
     /// The digest of what has passed so far.
     pub(crate) fn so_far(&self) -> Bytes {
-        let digest = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let digest = self.0.lock().clone();
         Bytes::copy_from_slice(&digest.finalize())
     }
 }

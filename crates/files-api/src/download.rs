@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coffer_client::{FileReader, Session};
 use coffer_service::grpc::caller::for_present_caller;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tokio::sync::mpsc::{self, Permit, Sender};
 use tokio::time::timeout;
@@ -97,11 +97,10 @@ async fn room<'a>(
 
 fn too_slow() -> Status {
     let text = "timed out waiting for the client to read; resume with `offset` and `version`";
-    status(Code::DeadlineExceeded, "TOO_SLOW", text, &[])
+    status(Code::DeadlineExceeded, Reason::TooSlow, text, &[])
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};

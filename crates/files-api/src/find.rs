@@ -4,6 +4,7 @@ use coffer_client::{FindLimits, Session};
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::find_request::Matching;
+use coffer_service::grpc::status::Reason;
 use tonic::Status;
 
 use super::answers::{entry, invalid, refusal, report};
@@ -32,7 +33,7 @@ impl Wanted {
             None => (String::new(), false),
         };
         if text.len() > PATTERN_BYTES_MAX {
-            return Err(invalid("PATTERN_TOO_LONG", "the pattern must be at most 256 bytes"));
+            return Err(invalid(Reason::PatternTooLong, "the pattern must be at most 256 bytes"));
         }
         let text = if ignores_case { text.to_lowercase() } else { text };
         let pattern =

@@ -27,7 +27,7 @@ mod transfers;
 mod uploads;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -40,11 +40,12 @@ use coffer_model::session::CertificateHash;
 use coffer_proto::v1::files_service_server::FilesService;
 use coffer_proto::{CONTENT_BYTES_MAX, PAGE_SIZE_MAX, QUERIES_PER_READ, v1 as pb};
 use coffer_service::grpc::pace::allow_pauses;
-use coffer_service::grpc::status::{reason_of, status};
+use coffer_service::grpc::status::{Reason, reason_of, status};
 use coffer_service::observe::metrics::Metrics;
 use coffer_service::process::shutdown::Shutdown;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryStreamExt};
+use parking_lot::Mutex;
 use prost::Message;
 use tonic::{Code, Request, Response, Status, Streaming};
 use zeroize::Zeroizing;
@@ -209,7 +210,7 @@ impl Files {
             ClientError::NotFound { .. } if if_version.unwrap_or(0) == 0 => {
                 let text = "the parent directory does not exist; create it, or set `parents` (which never re-creates `base`)";
                 let facts = [("missing", "directory".to_owned())];
-                status(Code::NotFound, "FILE_NOT_FOUND", text, &facts)
+                status(Code::NotFound, Reason::FileNotFound, text, &facts)
             }
             ClientError::Conflict { .. } => {
                 // Only a help: where it cannot be told, the refusal stands by itself.
@@ -223,7 +224,7 @@ impl Files {
                 ];
                 let text =
                     "the item was modified concurrently; check its current state and try again";
-                status(Code::Aborted, "VERSION_CONFLICT", text, &facts)
+                status(Code::Aborted, Reason::VersionConflict, text, &facts)
             }
             _ => self.refused(hash, error),
         }
@@ -241,7 +242,7 @@ impl Files {
         let Some(at) = at else { return Ok(session) };
         if is_named {
             return Err(invalid(
-                "ARGUMENT_INVALID",
+                Reason::ArgumentInvalid,
                 "`at` cannot be combined with a version or with deleted entries",
             ));
         }
@@ -268,7 +269,7 @@ impl Files {
     /// As [`Self::refused`], but explains an invalid argument with `rule`: the engine's own text may contain names.
     fn rejected_by(&self, hash: &CertificateHash, error: &ClientError, rule: &str) -> Status {
         match error {
-            ClientError::Invalid { .. } => invalid("ARGUMENT_INVALID", rule),
+            ClientError::Invalid { .. } => invalid(Reason::ArgumentInvalid, rule),
             _ => self.refused(hash, error),
         }
     }
@@ -312,7 +313,7 @@ impl Choices {
         let pb::StartUploadRequest { mode, if_version, if_etag, modified_at, parents, .. } = start;
         if mode.is_some_and(|mode| mode > MODE_MAX) {
             let text = "`mode` must contain only permission bits: at most 4095 (07777)";
-            return Err(invalid("ARGUMENT_INVALID", text));
+            return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let options = PutOptions {
             mode: *mode,
@@ -339,7 +340,7 @@ fn content_fits(bytes: usize) -> Result<(), Status> {
         return Ok(());
     }
     let text = "content is limited to 4 MiB per call; use an upload or a stream";
-    Err(invalid("CONTENT_TOO_LARGE", text))
+    Err(invalid(Reason::ContentTooLarge, text))
 }
 
 /// The write of a put that has a name. Another path or other content gives another write, so a name that
@@ -349,7 +350,7 @@ fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId
         return Ok(None);
     }
     if request_id.len() > REQUEST_ID_BYTES_MAX {
-        return Err(invalid("REQUEST_ID_TOO_LONG", "the request ID must be at most 64 bytes"));
+        return Err(invalid(Reason::RequestIdTooLong, "the request ID must be at most 64 bytes"));
     }
     const DOMAIN: &str = "coffer/v1/gateway/put";
     let mut named = Vec::with_capacity(32 * 3);
@@ -382,7 +383,7 @@ fn pieces_of(
             Ok(Some(_)) => malformed("messages after the first must contain only data"),
             Err(broken) => stream_fault(broken),
         };
-        *fault.lock().unwrap_or_else(PoisonError::into_inner) = Some(why);
+        *fault.lock() = Some(why);
         Err(ClientError::Stopped)
     });
     pieces.boxed()
@@ -398,7 +399,7 @@ fn stream_fault(broken: Status) -> Status {
 }
 
 fn malformed(text: &str) -> Status {
-    invalid("STREAM_MALFORMED", text)
+    invalid(Reason::StreamMalformed, text)
 }
 
 #[tonic::async_trait]
@@ -457,7 +458,7 @@ impl FilesService for Files {
             // for an empty file would be to put one over what is there.
             None => {
                 let text = "content is missing: set `data` or `text` (empty for an empty file)";
-                return Err(invalid("CONTENT_MISSING", text));
+                return Err(invalid(Reason::ContentMissing, text));
             }
         };
         content_fits(bytes.len())?;
@@ -492,7 +493,7 @@ impl FilesService for Files {
         let content_max = u64::try_from(CONTENT_BYTES_MAX).unwrap_or(u64::MAX);
         if length > content_max {
             let text = "reads are limited to 4 MiB per call; request less, or use a stream";
-            return Err(invalid("CONTENT_TOO_LARGE", text));
+            return Err(invalid(Reason::ContentTooLarge, text));
         }
         let version = Some(version).filter(|version| *version > 0);
         let session = self.as_of(&hash, session, at, version.is_some()).await?;
@@ -503,7 +504,7 @@ impl FilesService for Files {
         if length == 0 && file_length.saturating_sub(offset) > content_max {
             let text = "the rest of the file exceeds 4 MiB; request a range, or use a stream";
             let facts = [("file_length", file_length.to_string())];
-            return Err(status(Code::OutOfRange, "CONTENT_TOO_LARGE", text, &facts));
+            return Err(status(Code::OutOfRange, Reason::ContentTooLarge, text, &facts));
         }
         let mut bytes = Vec::new();
         while let Some(piece) = reader.next().await.map_err(|error| self.refused(&hash, &error))? {
@@ -604,7 +605,7 @@ impl FilesService for Files {
             }
             Err(error) => error,
         };
-        let fault = fault.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let fault = fault.lock().take();
         match fault {
             Some(fault) => Err(fault),
             None => Err(self.put_refused(&hash, &session, &path, options.if_version, &error).await),
@@ -727,7 +728,7 @@ impl FilesService for Files {
         let (path, target) = (remote_path(&message.path)?, message.target.as_bytes());
         if target.is_empty() || target.len() > LINK_TARGET_BYTES_MAX || target.contains(&0) {
             let text = "a symlink target must be 1 to 4,095 bytes and contain no NUL byte";
-            return Err(invalid("ARGUMENT_INVALID", text));
+            return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let session = based(session, message.base.as_ref(), &path)?;
         let made = session.symlink(&path, target).await;
@@ -762,7 +763,7 @@ impl FilesService for Files {
         removed.map_err(|error| match error {
             ClientError::IsADirectory { .. } => {
                 let text = "the path is a directory; set `recursive` to remove it and its contents";
-                status(Code::FailedPrecondition, "IS_A_DIRECTORY", text, &[])
+                status(Code::FailedPrecondition, Reason::IsADirectory, text, &[])
             }
             error => self.refused(&hash, &error),
         })?;
@@ -888,14 +889,13 @@ impl FilesService for Files {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 
     /// Goal: a client that was too slow is told so, and may try again; only what is no message is malformed.
     #[test]
     fn a_stream_that_ends_early_is_told_why() {
-        let slow = status(Code::DeadlineExceeded, "TOO_SLOW", "silent", &[]);
+        let slow = status(Code::DeadlineExceeded, Reason::TooSlow, "silent", &[]);
         for (broken, code, reason) in [
             (slow, Code::DeadlineExceeded, "TOO_SLOW"),
             (Status::internal("no protobuf"), Code::InvalidArgument, "STREAM_MALFORMED"),

@@ -116,7 +116,6 @@ pub(crate) fn network<T>(request: &Request<T>) -> IpAddr {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_service::grpc::status::{reason_of, retry_delay};
     use futures_util::FutureExt;

@@ -2,7 +2,7 @@
 //! session and its access each time the link is used.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_client::{Stat, Ways};
@@ -13,6 +13,7 @@ use coffer_model::session::CertificateHash;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::transfer::State;
 use coffer_service::grpc::status::reason_of;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -65,7 +66,7 @@ impl Link {
     }
 
     fn progress(&self) -> MutexGuard<'_, (pb::Transfer, Instant)> {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner)
+        self.progress.lock()
     }
 
     fn update(&self, change: impl FnOnce(&mut pb::Transfer)) {
@@ -128,7 +129,7 @@ fn usage(links: &HashMap<Hash, Arc<Link>>, user: Option<PrincipalId>) -> (usize,
 
 impl Links {
     fn lock(&self) -> MutexGuard<'_, HashMap<Hash, Arc<Link>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the link's secret.
@@ -180,7 +181,6 @@ impl Links {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

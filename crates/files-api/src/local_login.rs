@@ -4,7 +4,6 @@
 //! renewals of that login. After a logout it can only log in again.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_client::{
@@ -13,6 +12,8 @@ use coffer_client::{
 use coffer_model::hash::Hash;
 use coffer_model::session::CertificateHash;
 use coffer_model::time::LogTime;
+use coffer_service::grpc::status::Reason;
+use parking_lot::Mutex;
 use tonic::Status;
 use zeroize::Zeroizing;
 
@@ -44,12 +45,8 @@ struct Current {
     session: Session,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 fn push_bounded<T>(queue: &Mutex<VecDeque<T>>, item: T) {
-    let mut queue = lock(queue);
+    let mut queue = queue.lock();
     if queue.len() >= KEPT_MAX {
         queue.pop_front();
     }
@@ -73,11 +70,11 @@ impl LocalLogin {
     }
 
     fn spend(&self, code: &str, now: Instant) -> Result<(), Status> {
-        let (mut codes, hash) = (lock(&self.codes), hash_of(code));
+        let (mut codes, hash) = (self.codes.lock(), hash_of(code));
         let at = codes.iter().position(|(it, expires)| *it == hash && now < *expires);
         at.and_then(|at| codes.remove(at)).map(drop).ok_or_else(|| {
             let text = "this link was already used or has expired; press Enter in the terminal for a new one";
-            unauthenticated("TOKEN_UNKNOWN", text)
+            unauthenticated(Reason::TokenUnknown, text)
         })
     }
 
@@ -93,10 +90,10 @@ impl LocalLogin {
 
     /// The login that a token was issued for, if any.
     pub(crate) fn check(&self, token: &BearerToken) -> Result<Option<CertificateHash>, Status> {
-        let tokens = lock(&self.tokens);
+        let tokens = self.tokens.lock();
         tokens.iter().find(|it| it.check.is_of(token)).map(|it| it.login).ok_or_else(|| {
             unauthenticated(
-                "TOKEN_UNKNOWN",
+                Reason::TokenUnknown,
                 "unknown token; open the link that `coffer console` prints",
             )
         })
@@ -152,7 +149,7 @@ impl LocalLogin {
         self.file.save(&state)?;
         close(current.take()).await;
         let new = current.insert(Current::of(engine, state)?);
-        if let Some(token) = lock(&self.tokens).iter_mut().find(|it| it.check.is_of(token)) {
+        if let Some(token) = self.tokens.lock().iter_mut().find(|it| it.check.is_of(token)) {
             token.login = Some(new.id);
         }
         Ok(new.session.clone())
@@ -193,7 +190,6 @@ impl Current {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

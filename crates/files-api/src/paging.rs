@@ -29,7 +29,6 @@ pub(super) fn page_by_path<T>(
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

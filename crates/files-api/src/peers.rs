@@ -5,7 +5,7 @@ use coffer_client::{
     Wanted,
 };
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Request, Response, Status};
 
 use super::answers::{invalid, kind, remote_path, timestamp_ms, user_name, verification_failures};
@@ -81,7 +81,7 @@ impl Files {
         let preview = session.preview_publish(&path, &options).await.map_err(|error| match error {
             ClientError::Exists { .. } => {
                 let text = "a different item is published under this name; set `replace` to replace it";
-                status(Code::AlreadyExists, "FILE_EXISTS", text, &[])
+                status(Code::AlreadyExists, Reason::FileExists, text, &[])
             }
             error => self.refused(&hash, &error),
         })?;
@@ -153,7 +153,7 @@ impl Files {
                     Outgoing::Stored(&path)
                 }
             }
-            None => return Err(invalid("ARGUMENT_INVALID", "specify `text` or `path`")),
+            None => return Err(invalid(Reason::ArgumentInvalid, "specify `text` or `path`")),
         };
         let number = match message.dry_run {
             true => 0,
@@ -194,7 +194,7 @@ impl Files {
             (false, _) => session.inbox(&wanted).await,
             (true, None) => session.sent_messages().await,
             (true, Some(_)) => {
-                return Err(invalid("ARGUMENT_INVALID", "specify `sent` or `from`, not both"));
+                return Err(invalid(Reason::ArgumentInvalid, "specify `sent` or `from`, not both"));
             }
         };
         let Inbox { messages, unknown, has_more: more, .. } =

@@ -11,7 +11,7 @@ use coffer_model::session::CertificateHash;
 use coffer_model::signing::PublicKey;
 use coffer_proto::v1::permissions_service_server::PermissionsService;
 use coffer_proto::{QUERIES_PER_READ, v1 as pb};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use futures_util::stream::{self, StreamExt};
 use tonic::{Code, Request, Response, Status};
 
@@ -29,7 +29,7 @@ fn role(role: pb::AccessRole) -> Result<Role, Status> {
         pb::AccessRole::Admin => Ok(Role::Admin),
         pb::AccessRole::Unspecified => {
             let text = "`role` must be reader, writer or admin";
-            Err(invalid("ARGUMENT_INVALID", text))
+            Err(invalid(Reason::ArgumentInvalid, text))
         }
     }
 }
@@ -95,7 +95,7 @@ fn require_verified(session: &Session) -> Result<(), Status> {
         return Ok(());
     }
     let text = "the change was applied, but some shares failed verification and were skipped";
-    Err(status(Code::DataLoss, "DATA_TAMPERED", text, &[("applied", "true".to_owned())]))
+    Err(status(Code::DataLoss, Reason::DataTampered, text, &[("applied", "true".to_owned())]))
 }
 
 impl Files {
@@ -117,7 +117,7 @@ impl Files {
         request: &pb::ListSharedRequest,
     ) -> Result<pb::ListSharedResponse, Status> {
         if !request.user.is_empty() {
-            return Err(invalid("ARGUMENT_INVALID", "specify `user` or `by_me`, not both"));
+            return Err(invalid(Reason::ArgumentInvalid, "specify `user` or `by_me`, not both"));
         }
         let shares = session.shared_by_me().await.map_err(|error| self.refused(hash, &error))?;
         let (shares, next_page_token) =
@@ -229,7 +229,7 @@ impl PermissionsService for Files {
         let (user, mut key) = (user_name(&call.message.user)?, [0; 32]);
         let digits: String = call.message.fingerprint.split_whitespace().collect();
         hex::decode_to_slice(digits, &mut key).map_err(|_| {
-            invalid("ARGUMENT_INVALID", "`fingerprint` must be 64 hexadecimal digits")
+            invalid(Reason::ArgumentInvalid, "`fingerprint` must be 64 hexadecimal digits")
         })?;
         let accepted = call.session.accept_key(&user, Some(&PublicKey::from_bytes(key))).await;
         accepted.map_err(|error| match error {
@@ -237,7 +237,7 @@ impl PermissionsService for Files {
             ClientError::KeyChanged { .. } => {
                 let text =
                     "the fingerprint is not that of the user's current key; nothing was changed";
-                status(Code::FailedPrecondition, "KEY_CHANGED", text, &[])
+                status(Code::FailedPrecondition, Reason::KeyChanged, text, &[])
             }
             error => self.refused(&call.hash, &error),
         })?;

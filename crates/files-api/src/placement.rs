@@ -9,6 +9,7 @@ use coffer_client::{
 };
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::Reason;
 use tonic::{Request, Status};
 
 use crate::answers::{access_effects, exact, file, invalid, moment_of, refusal, remote_path};
@@ -82,7 +83,7 @@ impl Files {
         }
         if message.dry_run_revision > 0 {
             return Err(invalid(
-                "ARGUMENT_INVALID",
+                Reason::ArgumentInvalid,
                 "`dry_run_revision` needs `at` or `at_revision`",
             ));
         }
@@ -92,7 +93,7 @@ impl Files {
             (0, revision) => Which::Revision(revision),
             _ => {
                 return Err(invalid(
-                    "ARGUMENT_INVALID",
+                    Reason::ArgumentInvalid,
                     "specify a version or a revision, not both",
                 ));
             }
@@ -130,7 +131,7 @@ impl Files {
         if message.version > 0 || message.revision > 0 || !message.to.is_empty() {
             let text =
                 "`at` restores a directory in place and cannot be combined with other options";
-            return Err(invalid("ARGUMENT_INVALID", text));
+            return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let mode = match (message.dry_run, message.dry_run_revision) {
             (true, 0) => SetBackMode::Preview,

@@ -6,11 +6,12 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use coffer_service::grpc::status::status_with_retry;
+use coffer_service::grpc::status::{Reason, status_with_retry};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -214,7 +215,7 @@ impl<K: Copy + Eq + Hash> Places<K> {
 
     fn taken(&self) -> MutexGuard<'_, Taken<K>> {
         // Nothing panics while it holds the lock.
-        self.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.taken.lock()
     }
 }
 
@@ -248,11 +249,10 @@ impl<K: Copy + Eq + Hash> Drop for Place<K> {
 }
 
 pub(crate) fn overloaded(message: &str, pause: Duration) -> Status {
-    status_with_retry(Code::ResourceExhausted, "OVERLOADED", message, &[], pause)
+    status_with_retry(Code::ResourceExhausted, Reason::Overloaded, message, &[], pause)
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_service::grpc::status::{reason_of, retry_delay};
     use futures_util::FutureExt;
@@ -272,7 +272,7 @@ mod tests {
     fn is_refused(answer: Result<Place<&str>, Status>) -> bool {
         let refused = answer.err().unwrap();
         retry_delay(&refused) == Some(BOUNDS.pause)
-            && reason_of(&refused).unwrap().code == "OVERLOADED"
+            && reason_of(&refused).unwrap().code == Reason::Overloaded
     }
 
     /// Goal: whoever sends many calls at once has all of them served, a few at a time.

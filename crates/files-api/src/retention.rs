@@ -5,7 +5,7 @@ use std::time::Duration;
 use coffer_client::{ClientError, Unlocked};
 use coffer_model::retention::{InvalidRule, PurgeParts};
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use prost::Message;
 use tonic::{Code, Request, Status};
 use zeroize::Zeroizing;
@@ -55,7 +55,7 @@ impl Files {
         cancelled.map_err(|error| match error {
             ClientError::NotFound { .. } => status(
                 Code::NotFound,
-                "FILE_NOT_FOUND",
+                Reason::FileNotFound,
                 "no purge is pending at or below that path",
                 &[],
             ),
@@ -73,8 +73,8 @@ impl Files {
             self.admit_with_password(request, &password).await?;
         let rule =
             Some(message.rule).filter(|rule| !rule.is_empty()).map(|rule| rule.parse()).transpose();
-        let rule =
-            rule.map_err(|error: InvalidRule| invalid("ARGUMENT_INVALID", &error.to_string()))?;
+        let rule = rule
+            .map_err(|error: InvalidRule| invalid(Reason::ArgumentInvalid, &error.to_string()))?;
         let effective = session.set_retention(&key, &remote_path(&message.path)?, rule).await;
         let effective = effective.map_err(|error| self.rejected_by(&hash, &error, PATH_RULE))?;
         Ok(pb::SetRetentionRuleResponse { effective_at: Some(timestamp_ms(effective.unix_ms())) })

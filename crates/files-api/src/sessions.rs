@@ -8,7 +8,6 @@
 //! On the user's own machine, [`LocalLogin`] takes their place.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_client::{
@@ -17,8 +16,9 @@ use coffer_client::{
 };
 use coffer_model::name::UserName;
 use coffer_model::session::{CertificateHash, SESSION_MS_MAX};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::note;
+use parking_lot::Mutex;
 use tonic::{Code, Request, Status};
 
 use super::answers::{refusal, unauthenticated};
@@ -96,7 +96,7 @@ impl Sessions {
             && local.check(token)? != Some(id)
         {
             let text = "another user has logged in on this computer; press Enter in the terminal for a new link";
-            return Err(status(Code::FailedPrecondition, "REFUSED", text, &[]));
+            return Err(status(Code::FailedPrecondition, Reason::Refused, text, &[]));
         }
         Ok(())
     }
@@ -143,7 +143,7 @@ impl Sessions {
 
     /// How many sessions are open here, of how many.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        (self.lock().len(), SESSIONS_MAX)
+        (self.open.lock().len(), SESSIONS_MAX)
     }
 
     /// What is served to who has no session yet.
@@ -188,7 +188,7 @@ impl Sessions {
 
     fn open_session(&self, token: &BearerToken) -> Result<Option<Session>, Status> {
         let now = Instant::now();
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         let Some(found) = open.get_mut(&token.session()) else { return Ok(None) };
         if !found.check.is_of(token) {
             return Err(refusal(&ClientError::WrongToken));
@@ -203,7 +203,7 @@ impl Sessions {
 
     fn keep(&self, token: &BearerToken, session: Session) {
         let now = Instant::now();
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         if open.len() >= SESSIONS_MAX && !open.contains_key(&token.session()) {
             let oldest = open.iter().min_by_key(|(_, open)| open.times.used).map(|(hash, _)| *hash);
             oldest.map(|hash| open.remove(&hash));
@@ -216,7 +216,7 @@ impl Sessions {
     pub(crate) fn find(&self, hash: &CertificateHash) -> Option<Session> {
         match &self.local {
             Some(local) => local.find(hash),
-            None => self.lock().get(hash).map(|open| open.session.clone()),
+            None => self.open.lock().get(hash).map(|open| open.session.clone()),
         }
     }
 
@@ -225,7 +225,7 @@ impl Sessions {
         if let Some(local) = &self.local {
             return local.current(&self.engine).await.filter(|(id, _)| id == hash).map(|it| it.1);
         }
-        let mut open = self.lock();
+        let mut open = self.open.lock();
         let found = open.get_mut(hash)?;
         found.times.used = Instant::now();
         Some(found.session.clone())
@@ -233,24 +233,19 @@ impl Sessions {
 
     /// Forgets a session and its keys.
     pub(crate) fn forget(&self, hash: &CertificateHash) {
-        self.lock().remove(hash);
+        self.open.lock().remove(hash);
     }
 
     /// Forgets the sessions nobody has used for a while, and those that have ended.
     pub(crate) fn sweep(&self, now: Instant) {
-        self.lock().retain(|_, open| !open.times.is_stale(now));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<CertificateHash, Open>> {
-        // Each step on the map is complete or not begun.
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock().retain(|_, open| !open.times.is_stale(now));
     }
 }
 
 fn bearer_token<T>(request: &Request<T>) -> Result<BearerToken, Status> {
     let required = || {
         let text = "missing header `authorization: Bearer <token>`; log in first";
-        unauthenticated("TOKEN_REQUIRED", text)
+        unauthenticated(Reason::TokenRequired, text)
     };
     let header = request.metadata().get("authorization").ok_or_else(required)?;
     let (scheme, token) =
@@ -259,7 +254,7 @@ fn bearer_token<T>(request: &Request<T>) -> Result<BearerToken, Status> {
         return Err(required());
     }
     BearerToken::parse(token.trim())
-        .map_err(|_| unauthenticated("TOKEN_MALFORMED", "malformed token"))
+        .map_err(|_| unauthenticated(Reason::TokenMalformed, "malformed token"))
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use coffer_model::object::Kind;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::transfer::State;
 use coffer_proto::v1::transfer_service_server::TransferService;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::note;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use tonic::{Code, Request, Response, Status};
@@ -64,7 +64,7 @@ impl Files {
     /// Finds the link with this secret.
     pub async fn download(&self, request: &Request<()>, secret: &str) -> Result<Download, Status> {
         let text = "this link has expired; start the download again";
-        let unknown = || status(Code::NotFound, "LINK_UNKNOWN", text, &[]);
+        let unknown = || status(Code::NotFound, Reason::LinkUnknown, text, &[]);
         let link = self.links.find(secret).ok_or_else(unknown)?;
         let session = self.sessions.touch(&link.owner.session).await.ok_or_else(unknown)?;
         note(request, |subject| {
@@ -97,7 +97,7 @@ impl Files {
                 let next = tokio::select! {
                     biased;
                     () = link.cancel.cancelled() => {
-                        return Err(status(Code::Cancelled, "TRANSFER_CANCELLED", "the download was cancelled", &[]));
+                        return Err(status(Code::Cancelled, Reason::TransferCancelled, "the download was cancelled", &[]));
                     }
                     next = content.next() => next,
                 };
@@ -156,7 +156,7 @@ impl TransferService for Files {
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         if !self.serves_links {
             let text = "this gateway serves no links; set `console = true`, or use `GetStream`";
-            return Err(status(Code::FailedPrecondition, "CONSOLE_DISABLED", text, &[]));
+            return Err(status(Code::FailedPrecondition, Reason::ConsoleDisabled, text, &[]));
         }
         let paths = message.paths.iter().take(PATHS_MAX + 1).map(|path| remote_path(path));
         let paths = paths.collect::<Result<Vec<_>, _>>()?;
@@ -166,13 +166,13 @@ impl TransferService for Files {
             || names.contains("")
         {
             return Err(invalid(
-                "ARGUMENT_INVALID",
+                Reason::ArgumentInvalid,
                 "`paths` must be 1 to 10,000 items with different names",
             ));
         }
         let name = Some(&message.name).filter(|name| !name.is_empty());
         let name = name.map(|name| FileName::from_bytes(name.as_bytes())).transpose();
-        let name = name.map_err(|why| invalid("PATH_INVALID", &why.to_string()))?;
+        let name = name.map_err(|why| invalid(Reason::PathInvalid, &why.to_string()))?;
         let (owner, refused) = (Owner { session: hash, user: session.principal() }, |error| {
             self.refused(&hash, &error)
         });
@@ -215,7 +215,7 @@ impl TransferService for Files {
         if revoked == 0 && self.uploads.abort(&hash, &message.id).is_err() {
             return Err(status(
                 Code::NotFound,
-                "TRANSFER_UNKNOWN",
+                Reason::TransferUnknown,
                 "this session has no such transfer",
                 &[],
             ));

@@ -9,7 +9,7 @@
 //! its own, for the answer may get lost.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,9 +18,10 @@ use coffer_model::id::PrincipalId;
 use coffer_model::session::CertificateHash;
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::caller::for_present_caller;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::metrics::Metrics;
 use futures_util::{StreamExt, stream};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tonic::{Code, Status};
@@ -182,7 +183,7 @@ impl Uploads {
         if offset > *next_offset {
             let text = "this part would leave a gap; resume at `next_offset`";
             let facts = [("next_offset", next_offset.to_string())];
-            return Err(status(Code::OutOfRange, "UPLOAD_GAP", text, &facts));
+            return Err(status(Code::OutOfRange, Reason::UploadGap, text, &facts));
         }
         if bytes.is_empty() {
             return Ok(*next_offset);
@@ -218,7 +219,7 @@ impl Uploads {
                 if length.is_some_and(|length| length != *next_offset) {
                     let text = "the declared length does not match the bytes received";
                     let facts = [("next_offset", next_offset.to_string())];
-                    return Err(status(Code::OutOfRange, "UPLOAD_INCOMPLETE", text, &facts));
+                    return Err(status(Code::OutOfRange, Reason::UploadIncomplete, text, &facts));
                 }
                 (pieces, put, digest)
             }
@@ -283,7 +284,7 @@ impl Uploads {
         let upload = uploads.get_mut(id).filter(|upload| upload.owner.session == *hash);
         let upload = upload.ok_or_else(|| {
             let text = "unknown upload: it finished or was aborted, or the gateway restarted; start a new upload";
-            status(Code::NotFound, "UPLOAD_UNKNOWN", text, &[])
+            status(Code::NotFound, Reason::UploadUnknown, text, &[])
         })?;
         upload.used = Instant::now();
         Ok(Arc::clone(&upload.state))
@@ -291,7 +292,7 @@ impl Uploads {
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
         // Each step on the map is complete or not begun.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 }
 
@@ -332,13 +333,12 @@ fn ended(state: &State) -> Status {
         State::Failed(error) => refusal(error),
         State::Finished(..) | State::Open { .. } => {
             let text = "the upload is already finished";
-            status(Code::FailedPrecondition, "UPLOAD_FINISHED", text, &[])
+            status(Code::FailedPrecondition, Reason::UploadFinished, text, &[])
         }
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_client::Transfer;
     use coffer_model::hash::Hash;

@@ -25,7 +25,7 @@ use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, ChannelPool, host_of};
 use coffer_service::grpc::retry::{Backoff, Jitter};
-use coffer_service::grpc::status::{reason_of, retry_delay, status};
+use coffer_service::grpc::status::{Reason, reason_of, retry_delay, status};
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::LiveTls;
 use tonic::{Code, Status};
@@ -140,7 +140,7 @@ async fn ask_until_named(
             Err(refusal) => refusal,
         };
         let reason = reason_of(&refusal).map(|reason| reason.code).unwrap_or_default();
-        if reason == "DISMISSED" {
+        if reason == Reason::Dismissed {
             return Err(JoinError::Dismissed);
         }
         if reason != said {
@@ -210,7 +210,7 @@ impl Round<'_> {
         self.announce().await;
         let Some(token) = self.asking.token else {
             let message = "waiting for an administrator to add this server to the cluster";
-            return Err(status(Code::FailedPrecondition, "NOT_NAMED", message, &[]));
+            return Err(status(Code::FailedPrecondition, Reason::NotNamed, message, &[]));
         };
         let wanted = match &self.asking.newcomer {
             Newcomer::Node { replaces, zone, address, .. } => pb::FindSeatRequest {
@@ -342,8 +342,9 @@ impl Round<'_> {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(refusal) => {
                     // Who is not there, or does not know who leads, does not speak for the cluster.
-                    let is_final = reason_of(&refusal)
-                        .is_some_and(|it| !matches!(it.code.as_str(), "NOT_LEADER" | "STOPPING"));
+                    let is_final = reason_of(&refusal).is_some_and(|it| {
+                        it.code != Reason::NotLeader && it.code != Reason::Stopping
+                    });
                     last = refusal;
                     if is_final {
                         break;

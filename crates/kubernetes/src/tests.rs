@@ -1,10 +1,11 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use http::{Method, Request, Response};
 use kube::Client;
 use kube::client::Body;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use super::*;
@@ -89,7 +90,7 @@ impl Namespace {
     fn with_secret(self) -> Self {
         let data: BTreeMap<&str, &str> = [("join-token", "dG9rZW4=")].into();
         let secret = json!({ "metadata": { "name": "coffer-secrets" }, "data": data });
-        self.secrets.lock().unwrap().insert("coffer-secrets".to_owned(), secret);
+        self.secrets.lock().insert("coffer-secrets".to_owned(), secret);
         self
     }
 
@@ -107,7 +108,7 @@ impl Namespace {
             }
             (Method::GET, secret) => {
                 let name = secret.trim_start_matches("secrets/");
-                let found = self.secrets.lock().unwrap().get(name).cloned();
+                let found = self.secrets.lock().get(name).cloned();
                 let none = json!({
                     "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
                     "message": "", "reason": "NotFound", "code": 404,
@@ -118,7 +119,7 @@ impl Namespace {
                 let secret: Value =
                     serde_json::from_slice(&body.collect_bytes().await.unwrap()).unwrap();
                 let name = secret["metadata"]["name"].as_str().unwrap().to_owned();
-                self.secrets.lock().unwrap().insert(name, secret.clone());
+                self.secrets.lock().insert(name, secret.clone());
                 (201, secret)
             }
             other => panic!("nobody asks for {other:?}"),
@@ -217,7 +218,7 @@ async fn a_lost_secret_is_not_replaced() {
 
     let bereft = Namespace::with(&ALL);
     let refused = bereft.prepare(&release(3, 3)).await.unwrap_err();
-    assert!(bereft.secrets.lock().unwrap().is_empty(), "nothing is made");
+    assert!(bereft.secrets.lock().is_empty(), "nothing is made");
     let told = refused.to_string();
     assert!(told.contains("coffer-secrets is missing"), "{told}");
     assert!(told.contains("kubectl -n here delete pvc data-coffer-authority-0"), "{told}");

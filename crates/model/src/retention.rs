@@ -149,7 +149,6 @@ impl PurgeParts {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -107,10 +107,6 @@ pub struct SessionProof {
     pub expires_unix_ms: u64,
 }
 
-/// The reason of a refusal: the proof is not of this time.
-pub const PROOF_EXPIRED: &str = "SESSION_PROOF_EXPIRED";
-/// The reason of a refusal: the proof is none, or not for this cluster.
-pub const PROOF_INVALID: &str = "SESSION_PROOF_INVALID";
 /// The fact of such a refusal that says what the server's clock said, in milliseconds since the Unix epoch.
 pub const SERVER_TIME: &str = "server_unix_ms";
 
@@ -133,14 +129,6 @@ pub enum ProofError {
 }
 
 impl ProofError {
-    /// The reason a server refuses with.
-    pub const fn reason(&self) -> &'static str {
-        match self {
-            Self::Expired { .. } => PROOF_EXPIRED,
-            _ => PROOF_INVALID,
-        }
-    }
-
     /// What a server adds to it: how late it is, where that is what is wrong.
     pub fn facts(&self) -> Vec<(&'static str, String)> {
         match self {

@@ -3,7 +3,7 @@
 //! implementation can be checked against them. `UPDATE_EXPECT=1` rewrites the file; a change of what
 //! is in it is a change of a format, and needs a new version.
 
-#![allow(clippy::unwrap_used, missing_docs)]
+#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

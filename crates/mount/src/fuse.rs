@@ -24,7 +24,7 @@ use tokio::runtime::Handle;
 use crate::attributes::{BLOCK_BYTES, Entry, FILES_FREE, SPECIAL, SetAttr};
 use crate::error::Result;
 use crate::files::WRITER;
-use crate::inode::{CACHE_TIME, Inode, lock};
+use crate::inode::{CACHE_TIME, Inode};
 use crate::namespace::NewFile;
 use crate::vfs::Vfs;
 
@@ -386,7 +386,7 @@ impl Filesystem for Adapter {
         _: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        lock(&self.0.directories).remove(&dir.0);
+        self.0.directories.lock().remove(&dir.0);
         reply.ok();
     }
 

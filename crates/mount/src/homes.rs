@@ -3,18 +3,18 @@
 //! kept for `sync DIR` and the exit status. Nothing here affects writes in another home.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coffer_client::{ClientError, Draft, HomeUsage};
 use coffer_model::name::{RemotePath, UserName};
 use fuser::Errno;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::attributes::BLOCK_BYTES;
 use crate::error::Result;
-use crate::inode::{CACHE_TIME, Inode, lock};
+use crate::inode::{CACHE_TIME, Inode};
 use crate::vfs::Vfs;
 
 /// How long a home counts as full after a rejection, if the user may not see its usage.
@@ -65,7 +65,7 @@ impl Home {
 
 impl Homes {
     fn with<T>(&self, name: &UserName, act: impl FnOnce(&mut Home) -> T) -> T {
-        let mut homes = lock(&self.0);
+        let mut homes = self.0.lock();
         match homes.get_mut(name) {
             Some(home) => act(home),
             None => act(homes.entry(name.clone()).or_default()),
@@ -92,7 +92,7 @@ impl Homes {
     }
 
     pub(crate) fn forget_stuck(&self, number: u64) {
-        for home in lock(&self.0).values_mut() {
+        for home in self.0.lock().values_mut() {
             home.stuck.remove(&number);
         }
     }
@@ -112,7 +112,7 @@ impl Homes {
     /// Whether anything was lost in a directory, or with `None` anywhere, since that was last asked.
     pub(crate) fn report_losses(&self, directory: Option<&RemotePath>) -> bool {
         let mut has_loss = false;
-        for (path, loss) in lock(&self.0).values_mut().flat_map(|home| &mut home.lost) {
+        for (path, loss) in self.0.lock().values_mut().flat_map(|home| &mut home.lost) {
             if directory.is_none_or(|it| it.contains(path) || path.names().is_empty()) {
                 has_loss |= !std::mem::replace(&mut loss.is_reported, true);
             }
@@ -122,7 +122,7 @@ impl Homes {
 
     /// Everything that was lost, reported or not.
     pub(crate) fn lost(&self) -> Vec<RemotePath> {
-        lock(&self.0).values().flat_map(|home| home.lost.keys().cloned()).collect()
+        self.0.lock().values().flat_map(|home| home.lost.keys().cloned()).collect()
     }
 
     /// Whether a draft may fit into its home, as far as that is known.
@@ -140,7 +140,7 @@ impl Homes {
     ) -> Option<(RemotePath, Errno)> {
         let read = removed.and_then(|inode| inode.state().read);
         let may_be_copy = |failed: Instant| read.is_some_and(|read| read <= failed);
-        lock(&self.0).iter().find_map(|(name, home)| {
+        self.0.lock().iter().find_map(|(name, home)| {
             let is_here = path.home() == Some(name);
             if is_here && removed.is_some_and(|it| home.stuck.contains_key(&it.number)) {
                 return None;

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use coffer_client::{InodeInfo, Session};
@@ -10,6 +10,7 @@ use coffer_model::id::InodeId;
 use coffer_model::name::{FileName, PATH_DEPTH_MAX, RemotePath};
 use coffer_model::object::Kind;
 use fuser::Errno;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::error::Result;
 
@@ -57,11 +58,6 @@ pub(crate) struct State {
     pub(crate) read: Option<tokio::time::Instant>,
 }
 
-/// Nothing panics while it holds one of this crate's locks.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 pub(crate) fn now_ns() -> i64 {
     to_ns(SystemTime::now())
 }
@@ -105,7 +101,7 @@ impl Inode {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     pub(crate) fn info(&self) -> InodeInfo {
@@ -189,7 +185,7 @@ impl Inodes {
     }
 
     pub(crate) fn get(&self, number: u64) -> Result<Arc<Inode>> {
-        Ok(lock(&self.0).inodes.get(&number).cloned().ok_or(Errno::ESTALE)?)
+        Ok(self.0.lock().inodes.get(&number).cloned().ok_or(Errno::ESTALE)?)
     }
 
     /// The inode for a name that a request begun at `asked` has found. With `is_counted`, the kernel must later forget it.
@@ -227,7 +223,7 @@ impl Inodes {
         asked: Instant,
         is_counted: bool,
     ) -> (Arc<Inode>, bool) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let alias = info.id.filter(|_| past.is_none()).and_then(|id| table.aliases.get(&id));
         let mut number = alias.copied().unwrap_or(key);
         let known = loop {
@@ -253,17 +249,17 @@ impl Inodes {
 
     /// Counts another reference by the kernel.
     pub(crate) fn count(&self, inode: &Arc<Inode>) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let inode = table.inodes.entry(inode.number).or_insert_with(|| Arc::clone(inode));
         inode.state().lookups += 1;
     }
 
     pub(crate) fn alias(&self, id: InodeId, number: u64) {
-        lock(&self.0).aliases.insert(id, number);
+        self.0.lock().aliases.insert(id, number);
     }
 
     pub(crate) fn forget(&self, number: u64, count: u64) {
-        let mut table = lock(&self.0);
+        let mut table = self.0.lock();
         let Some(inode) = table.inodes.get(&number).filter(|_| number > HISTORY).cloned() else {
             return;
         };

@@ -4,15 +4,14 @@
 //! `EINTR`. So a request is abandoned only after it has waited, and only for a signal that asks the program to stop.
 
 use std::collections::HashMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use fuser::{Errno, RequestId};
 use nix::libc::{SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use crate::error::Result;
-use crate::inode::lock;
 
 /// A reachable cluster answers sooner.
 const WAIT_MIN: Duration = Duration::from_secs(1);
@@ -34,7 +33,7 @@ struct Registration<'a>(&'a Interrupts, RequestId);
 
 impl Drop for Registration<'_> {
     fn drop(&mut self) {
-        lock(&self.0.0).remove(&self.1);
+        self.0.0.lock().remove(&self.1);
     }
 }
 
@@ -48,7 +47,7 @@ impl Interrupts {
         // This starts only if the operation has to wait.
         let abandoned = async {
             let (_keep, dropped) = oneshot::channel();
-            lock(&self.0).insert(request, Waiting { thread, since: Instant::now(), _keep });
+            self.0.lock().insert(request, Waiting { thread, since: Instant::now(), _keep });
             let _registration = Registration(self, request);
             dropped.await.ok();
         };
@@ -61,13 +60,13 @@ impl Interrupts {
 
     /// Handles the kernel's only report of a signal. `EAGAIN` makes fuser repeat it, so that a later signal is noticed too.
     pub(crate) fn interrupt(&self, request: RequestId) -> std::result::Result<(), Errno> {
-        let waiting = lock(&self.0).get(&request).map(|it| (it.thread, it.since));
+        let waiting = self.0.lock().get(&request).map(|it| (it.thread, it.since));
         let Some((thread, since)) = waiting else { return Ok(()) };
         // The signals of a thread in another container are unknown.
         if since.elapsed() < WAIT_MIN || has_stop_signal(thread) == Some(false) {
             return Err(Errno::EAGAIN);
         }
-        lock(&self.0).remove(&request);
+        self.0.lock().remove(&request);
         Ok(())
     }
 }

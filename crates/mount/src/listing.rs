@@ -10,7 +10,7 @@ use fuser::{Errno, Generation, ReplyDirectoryPlus};
 
 use crate::attributes;
 use crate::error::Result;
-use crate::inode::{CACHE_TIME, HISTORY, Inode, hash_of, lock, now_ns};
+use crate::inode::{CACHE_TIME, HISTORY, Inode, hash_of, now_ns};
 use crate::vfs::Vfs;
 
 /// Lower offsets are for `.`, `..` and uncommitted files.
@@ -44,7 +44,7 @@ impl Vfs {
         let mut directory = self.start_listing(&inode).await?;
         directory.next_page(&inode).await?;
         let handle = self.next_handle.fetch_add(1, Ordering::Relaxed);
-        lock(&self.directories).insert(handle, Arc::new(directory.into()));
+        self.directories.lock().insert(handle, Arc::new(directory.into()));
         Ok(handle)
     }
 
@@ -88,7 +88,7 @@ impl Vfs {
         list: &mut ReplyDirectoryPlus,
     ) -> Result<()> {
         let inode = self.inodes.get(number)?;
-        let directory = lock(&self.directories).get(&handle).cloned().ok_or(Errno::EBADF)?;
+        let directory = self.directories.lock().get(&handle).cloned().ok_or(Errno::EBADF)?;
         let mut directory = directory.lock().await;
         let is_changed = |directory: &OpenDirectory| directory.ctime_ns != inode.state().ctime_ns;
         let is_outdated =

@@ -10,7 +10,7 @@ use fuser::{Errno, Owner};
 use nix::libc::S_ISGID;
 
 use crate::error::Result;
-use crate::inode::{HISTORY, Inode, Past, ROOT, hash_of, lock, now_ns};
+use crate::inode::{HISTORY, Inode, Past, ROOT, hash_of, now_ns};
 use crate::vfs::Vfs;
 
 /// The unlisted directory in the root whose entries are past states of the mount.
@@ -72,7 +72,7 @@ impl Vfs {
             return Ok(Some(inode));
         }
         let own = self.own_directories.get(&parent.number);
-        if own.is_some_and(|names| !lock(&names).contains(&hash_of(name))) {
+        if own.is_some_and(|names| !names.lock().contains(&hash_of(name))) {
             return Ok(None);
         }
         Ok(Box::pin(self.ask(parent, name, true)).await?.0)
@@ -128,7 +128,7 @@ impl Vfs {
 
     pub(crate) fn name_used(&self, parent: &Inode, name: &FileName) {
         if let Some(names) = self.own_directories.get(&parent.number) {
-            lock(&names).insert(hash_of(name));
+            names.lock().insert(hash_of(name));
         }
     }
 
@@ -177,7 +177,7 @@ impl Vfs {
         inode.state().cached_tag = draft.info().version_tag;
         let mut file = self.lock_file(&inode).await;
         (file.draft, file.new_name) = (Some(draft), Some(key(&parent, name)));
-        lock(&self.uncommitted).insert(key(&parent, name), Arc::clone(&inode));
+        self.uncommitted.lock().insert(key(&parent, name), Arc::clone(&inode));
         if exclusive && file.is_dirty() {
             file.mark_written();
         }
@@ -231,11 +231,11 @@ impl Vfs {
     }
 
     pub(crate) fn uncommitted_at(&self, parent: &Inode, name: &FileName) -> Option<Arc<Inode>> {
-        lock(&self.uncommitted).get(&key(parent, name)).cloned()
+        self.uncommitted.lock().get(&key(parent, name)).cloned()
     }
 
     pub(crate) fn uncommitted_in(&self, directory: u64) -> Vec<(String, Arc<Inode>)> {
-        let all = lock(&self.uncommitted);
+        let all = self.uncommitted.lock();
         let inside =
             all.range((directory, String::new())..).take_while(|((at, _), _)| *at == directory);
         inside.map(|((_, name), inode)| (name.clone(), Arc::clone(inode))).collect()

@@ -3,17 +3,18 @@
 
 use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_client::{ClientError, Draft};
 use coffer_model::name::RemotePath;
 use fuser::Errno;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedMutexGuard};
 use tokio::time::Instant;
 
 use crate::error::{Result, errno_of};
-use crate::inode::{CACHE_TIME, Inode, lock};
+use crate::inode::{CACHE_TIME, Inode};
 use crate::vfs::Vfs;
 
 /// With more files open or queued, `--write-back` commits on `close`.
@@ -35,17 +36,17 @@ pub(crate) struct OpenFiles {
 
 impl OpenFiles {
     pub(crate) fn is_dirty(&self, number: u64) -> bool {
-        lock(&self.dirty).contains_key(&number)
+        self.dirty.lock().contains_key(&number)
     }
 
     pub(crate) fn dirty_numbers(&self) -> Vec<u64> {
-        lock(&self.dirty).keys().copied().collect()
+        self.dirty.lock().keys().copied().collect()
     }
 
     /// The paths of the files whose written data is not stored.
     pub(crate) fn unstored(&self) -> Vec<RemotePath> {
-        let dirty = lock(&self.dirty).clone();
-        let files = lock(&self.files);
+        let dirty = self.dirty.lock().clone();
+        let files = self.files.lock();
         let is_only_opened = |number: &u64| {
             let file = files.get(number).and_then(|file| file.try_lock().ok());
             file.is_some_and(|file| file.handles > 0 && file.written.is_none())
@@ -190,7 +191,7 @@ impl FileGuard<'_> {
         let vfs = self.vfs;
         let has_room = vfs.options.write_back
             && self.draft.as_ref().is_some_and(|draft| vfs.homes.has_room(draft))
-            && lock(&vfs.files.dirty).len() <= QUEUED_MAX
+            && vfs.files.dirty.lock().len() <= QUEUED_MAX
             && !vfs.budget.is_exhausted();
         if has_room {
             self.file.is_queued = true;
@@ -234,26 +235,26 @@ impl Drop for FileGuard<'_> {
         let number = file.inode.number;
         match file.draft.as_ref().filter(|draft| draft.is_dirty()) {
             Some(draft) => {
-                lock(&vfs.files.dirty).entry(number).or_insert_with(|| draft.path().clone());
+                vfs.files.dirty.lock().entry(number).or_insert_with(|| draft.path().clone());
             }
             None if self.was_dirty => {
                 if file.failed_at.take().is_some() {
                     vfs.homes.forget_stuck(number);
                 }
                 (file.written, file.is_queued, file.rejection) = (None, false, None);
-                lock(&vfs.files.dirty).remove(&number);
+                vfs.files.dirty.lock().remove(&number);
             }
             None => {}
         }
         let is_new = file.is_dirty() && file.draft.as_ref().is_some_and(Draft::is_new);
         if let Some(name) = file.new_name.take_if(|_| !is_new) {
-            lock(&vfs.uncommitted).remove(&name);
+            vfs.uncommitted.lock().remove(&name);
         }
         if file.handles == 0 && !file.is_dirty() {
             file.draft = None;
             file.inode.state().is_open = false;
             vfs.inodes.forget(number, 0);
-            let mut files = lock(&vfs.files.files);
+            let mut files = vfs.files.files.lock();
             // Any reference besides the table's and this one belongs to a waiter.
             if Arc::strong_count(OwnedMutexGuard::mutex(&self.file)) == 2 {
                 files.remove(&number);
@@ -277,7 +278,9 @@ impl Vfs {
             versions: (Instant::now(), 0),
         };
         let shared = Arc::clone(
-            lock(&self.files.files)
+            self.files
+                .files
+                .lock()
                 .entry(inode.number)
                 .or_insert_with(|| Arc::new(closed().into())),
         );
@@ -286,7 +289,7 @@ impl Vfs {
 
     /// The same for a file that is open or has changes.
     pub(crate) async fn lock_known_file(&self, number: u64) -> Option<FileGuard<'_>> {
-        let shared = lock(&self.files.files).get(&number).cloned()?;
+        let shared = self.files.files.lock().get(&number).cloned()?;
         Some(self.guard(shared.lock_owned().await))
     }
 

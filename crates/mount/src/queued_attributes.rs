@@ -2,15 +2,16 @@
 //! several for each directory, and each would otherwise wait behind the queued files.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
 use coffer_client::{AttrChange, ClientError};
 use coffer_model::name::RemotePath;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 
 use crate::error::{Error, Result};
-use crate::inode::{Inode, lock};
+use crate::inode::Inode;
 use crate::vfs::Vfs;
 
 /// With more directories waiting, a change is stored at once.
@@ -27,7 +28,7 @@ pub(crate) struct QueuedAttributes {
 impl Vfs {
     /// Shows a change at once and leaves storing it to the background, if it may. Returns whether it did.
     pub(crate) fn try_queue_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> bool {
-        let mut changes = lock(&self.queued_attributes.changes);
+        let mut changes = self.queued_attributes.changes.lock();
         let has_room = changes.len() < QUEUED_MAX || changes.contains_key(&directory.number);
         if !has_room
             || !change.xattrs.is_empty()
@@ -53,7 +54,7 @@ impl Vfs {
     /// Stores the queued changes. Fails if one stays queued for a retry; any other failure is recorded as a loss.
     pub(crate) async fn commit_attributes(&self) -> Result<()> {
         let _storing = self.queued_attributes.storing.lock().await;
-        let queued: Vec<_> = lock(&self.queued_attributes.changes).values().cloned().collect();
+        let queued: Vec<_> = self.queued_attributes.changes.lock().values().cloned().collect();
         let commit = async |(directory, change): (Arc<Inode>, AttrChange)| {
             // It has no path if it was removed.
             if let Ok(path) = self.path(&directory)
@@ -68,7 +69,7 @@ impl Vfs {
                 }
                 self.homes.note_lost(&path, false);
             }
-            let mut changes = lock(&self.queued_attributes.changes);
+            let mut changes = self.queued_attributes.changes.lock();
             if changes.get(&directory.number).is_some_and(|(_, latest)| *latest == change) {
                 changes.remove(&directory.number);
                 let mut state = directory.state();
@@ -81,7 +82,7 @@ impl Vfs {
 
     /// The paths of the directories whose attributes are not stored.
     pub(crate) fn unstored_attributes(&self) -> Vec<RemotePath> {
-        let changes = lock(&self.queued_attributes.changes);
+        let changes = self.queued_attributes.changes.lock();
         changes.values().filter_map(|(directory, _)| self.path(directory).ok()).collect()
     }
 }

@@ -1,12 +1,10 @@
 //! The mounted directory. The mount follows it when it is renamed, and never takes another directory at its path for it.
 
-use std::sync::Mutex;
-
 use coffer_client::{Anchor, ClientError, InodeInfo, Session};
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
+use parking_lot::Mutex;
 
-use crate::inode::lock;
 use crate::vfs::Vfs;
 
 pub(crate) struct Root {
@@ -33,7 +31,7 @@ impl Root {
     }
 
     pub(crate) fn path(&self) -> RemotePath {
-        lock(&self.path).clone()
+        self.path.lock().clone()
     }
 }
 
@@ -45,7 +43,7 @@ impl Vfs {
         match self.session.find_anchor(anchor).await {
             Ok(Some(new)) if new != old => {
                 self.notify(format!("the mounted directory {old} was moved to {new}"));
-                *lock(&self.root.path) = new;
+                *self.root.path.lock() = new;
                 true
             }
             Ok(None) => {

@@ -1,21 +1,22 @@
 //! The state that all file operations share.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coffer_client::{ClientError, MemoryBudget, Session, Suspicion, Vacancy};
 use coffer_model::name::{FileName, RemotePath};
 use coffer_service::cache::BoundedCache;
 use fuser::Errno;
+use parking_lot::Mutex;
 use tokio::sync::RwLock;
 use tokio::time::Instant;
 
 use crate::MountOptions;
 use crate::error::{Error, Result, errno_of};
 use crate::homes::Homes;
-use crate::inode::{CACHE_TIME, HISTORY, Inode, Inodes, lock};
+use crate::inode::{CACHE_TIME, HISTORY, Inode, Inodes};
 use crate::interrupts::Interrupts;
 use crate::listing::OpenDirectory;
 use crate::open_files::OpenFiles;
@@ -113,7 +114,7 @@ impl Vfs {
 
     /// After a failed lookup the kernel asks again at once. That must not wait for the cluster a second time.
     pub(crate) fn check_reachable(&self) -> Result<()> {
-        if lock(&self.outage).is_some_and(|at| at.elapsed() < CACHE_TIME) {
+        if self.outage.lock().is_some_and(|at| at.elapsed() < CACHE_TIME) {
             return Err(Errno::EIO.into());
         }
         Ok(())
@@ -145,7 +146,7 @@ impl Vfs {
         let errno = errno_of(error);
         self.homes.note_error(error);
         if matches!(error, ClientError::Unavailable { .. }) && errno == Errno::EIO {
-            *lock(&self.outage) = Some(Instant::now());
+            *self.outage.lock() = Some(Instant::now());
         }
         if [Errno::EIO, Errno::ENOSPC].contains(&errno)
             || matches!(error, ClientError::SessionExpired)

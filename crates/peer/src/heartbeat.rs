@@ -1,8 +1,8 @@
 //! Says again and again that this machine is there, where it is reached, and which files it has.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
 use coffer_client::{CacheState, ClientError, Session};
 use coffer_discovery::{interfaces, network_changed};
@@ -10,6 +10,7 @@ use coffer_model::id::InodeId;
 use coffer_proto::{FILES_PER_PEER, v1 as pb};
 use coffer_service::process::shutdown::Shutdown;
 use coffer_tickets::Present;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -30,14 +31,14 @@ pub(crate) struct Clock(Mutex<Option<(u64, Instant)>>);
 impl Clock {
     fn learn(&self, time_ms: u64) {
         let known = Some((time_ms, Instant::now())).filter(|_| time_ms > 0);
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.0.lock() = known;
     }
 
     /// What time it is for callers: also that of the cluster, should this machine's clock be wrong.
     pub(crate) fn present(&self) -> Present {
-        let own = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let own = coffer_service::clock::since_epoch();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
-        let known = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = *self.0.lock();
         let log_unix_ms = known.map(|(time, at)| time.saturating_add(ms(at.elapsed())));
         Present { own_unix_ms: ms(own), log_unix_ms }
     }

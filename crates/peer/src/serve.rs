@@ -8,7 +8,7 @@ use coffer_client::{ChunkCache, RateLimit};
 use coffer_model::id::{ChunkId, PrincipalId};
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::ChunkService;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_tickets::Authorizer;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
@@ -34,11 +34,11 @@ pub(crate) struct PeerChunks {
 
 fn overloaded() -> Status {
     let text = "this peer is at its upload limit; try another source";
-    status_with_retry(Code::ResourceExhausted, "OVERLOADED", text, &[], OVERLOAD_PAUSE)
+    status_with_retry(Code::ResourceExhausted, Reason::Overloaded, text, &[], OVERLOAD_PAUSE)
 }
 
 fn unsupported() -> Status {
-    status(Code::Unimplemented, "UNSUPPORTED", "peers do not accept uploads", &[])
+    status(Code::Unimplemented, Reason::Unsupported, "peers do not accept uploads", &[])
 }
 
 #[tonic::async_trait]
@@ -57,14 +57,19 @@ impl ChunkService for PeerChunks {
         let admitted = self.authorizer.admit(&request, &request.get_ref().ticket).await?;
         if self.only.is_some_and(|only| only != admitted.principal()) {
             let text = "this peer serves only its own user";
-            return Err(status(Code::PermissionDenied, "DENIED", text, &[]));
+            return Err(status(Code::PermissionDenied, Reason::Denied, text, &[]));
         }
         let [chunk_id] = &request.get_ref().chunk_ids[..] else {
             let text = "a peer serves one chunk per call";
-            return Err(status(Code::InvalidArgument, "TOO_MANY_CHUNKS", text, &[]));
+            return Err(status(Code::InvalidArgument, Reason::TooManyChunks, text, &[]));
         };
         let id = ChunkId::try_from(&chunk_id[..]).map_err(|_| {
-            status(Code::InvalidArgument, "CHUNK_ID_INVALID", "a chunk ID must be 32 bytes", &[])
+            status(
+                Code::InvalidArgument,
+                Reason::ChunkIdInvalid,
+                "a chunk ID must be 32 bytes",
+                &[],
+            )
         })?;
         admitted.read(&[id])?;
         let until = Instant::now() + TURN_WITHIN;

@@ -20,13 +20,15 @@ use bytes::Bytes;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::layout::REPLICAS_DURABLE;
-use coffer_model::session::{PROOF_EXPIRED, PROOF_HEADER};
+use coffer_model::session::PROOF_HEADER;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
-use coffer_service::grpc::status::{is_retryable, reason_of, relayed, status};
+use coffer_service::grpc::status::{
+    Reason, is_retryable, known_reason, reason_of, relayed, status,
+};
 use coffer_service::process::shutdown::Shutdown;
 use tokio::sync::mpsc;
 use tonic::metadata::BinaryMetadataValue;
@@ -281,7 +283,7 @@ fn stored<'a>(ids: impl IntoIterator<Item = &'a ChunkId>, gathered: Gathered) ->
 
 /// Whether a node refused a chunk because by a later layout it is not the node's any more.
 fn is_moved(failure: &Status) -> bool {
-    reason_of(failure).is_some_and(|reason| reason.code == "NOT_A_HOLDER")
+    known_reason(failure) == Some(Reason::NotAHolder)
 }
 
 /// A node with the positions (in the request) of the chunks it is to be asked about.
@@ -334,15 +336,14 @@ fn is_about_the_caller(failure: &Status) -> bool {
     let Some(reason) = reason_of(failure) else { return false };
     reason.code.starts_with("TICKET_")
         || matches!(failure.code(), Code::Unauthenticated | Code::InvalidArgument)
-            && reason.code != PROOF_EXPIRED
+            && reason.code != Reason::SessionProofExpired
 }
 
 /// The failure to report when too few nodes did their part: a refusal that will not change comes
 /// before one that may. A node that finds the caller's proof of another time has a wrong clock itself, unless all
 /// of them say so and none has `answered`.
 fn worst(failures: Vec<Status>, answered: bool) -> Failure {
-    let is_of_time =
-        |failure: &Status| reason_of(failure).is_some_and(|reason| reason.code == PROOF_EXPIRED);
+    let is_of_time = |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
     let takes_the_proof = answered || !failures.iter().all(is_of_time);
     let is_of_its_clock = |failure: &Status| takes_the_proof && is_of_time(failure);
     let is_final = |failure: &&Status| {
@@ -358,7 +359,7 @@ fn worst(failures: Vec<Status>, answered: bool) -> Failure {
         None => "a storage node's clock is wrong",
     };
     let message = format!("too few storage nodes responded: {told}");
-    Failure::Refused(Box::new(status(Code::Unavailable, "TOO_FEW_NODES", &message, &[])))
+    Failure::Refused(Box::new(status(Code::Unavailable, Reason::TooFewNodes, &message, &[])))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! What is taken, what is enough, and what is told.
 
-use std::sync::Mutex;
-
 use coffer_model::layout::Layout;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
+use coffer_service::grpc::status::Reason;
+use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tonic::Response;
@@ -81,9 +81,10 @@ fn a_refusal_is_told_before_what_may_pass() {
         Failure::Moved => panic!("nothing moved"),
     };
     let down = || Status::unavailable("nobody there");
-    let refusal = || status(Code::PermissionDenied, "TICKET_EXPIRED", "it has expired", &[]);
-    let full = || status(Code::ResourceExhausted, "DISK_FULL", "the disk is full", &[]);
-    let late = || status(Code::Unauthenticated, PROOF_EXPIRED, "of another time", &[]);
+    let refusal = || status(Code::PermissionDenied, Reason::TicketExpired, "it has expired", &[]);
+    let full = || status(Code::ResourceExhausted, Reason::DiskFull, "the disk is full", &[]);
+    let late =
+        || status(Code::Unauthenticated, Reason::SessionProofExpired, "of another time", &[]);
     for (failures, answered, code) in [
         (vec![down(), refusal()], false, Code::PermissionDenied),
         (vec![full(), refusal()], true, Code::PermissionDenied),
@@ -127,14 +128,17 @@ struct Told {
 impl Told {
     /// Whether the node has what is asked for.
     async fn has(&self) -> Result<bool, Status> {
-        let does = self.does.lock().unwrap()[self.number];
+        let does = self.does.lock()[self.number];
         match does {
             Does::Has => Ok(true),
             Does::Lacks => Ok(false),
             Does::Fails => Err(Status::unavailable("the node is ill")),
-            Does::IsLate => {
-                Err(status(Code::Unauthenticated, PROOF_EXPIRED, "of another time", &[]))
-            }
+            Does::IsLate => Err(status(
+                Code::Unauthenticated,
+                Reason::SessionProofExpired,
+                "of another time",
+                &[],
+            )),
             Does::Hangs => std::future::pending().await,
         }
     }
@@ -200,7 +204,7 @@ impl Nodes {
 
     /// What a put, a get and a renewal come to where the nodes do this.
     async fn ask(&self, does: [Does; 3]) -> (Put, Get, Renewal) {
-        *self.does.lock().unwrap() = does;
+        *self.does.lock() = does;
         let proof = BinaryMetadataValue::from_bytes(b"proof");
         let (view, ticket, tasks) = (&self.view, Bytes::new(), Shutdown::new());
         let spread = Spread { view, proof: &proof };
@@ -293,7 +297,7 @@ async fn a_renewal_waits_for_nobody_who_changes_nothing() {
         for hangs in 0..3 {
             let mut does = [others; 3];
             does[hangs] = Does::Hangs;
-            *nodes.does.lock().unwrap() = does;
+            *nodes.does.lock() = does;
             let renewed = spread.renew(&Bytes::new(), &[id], &tasks, Arc::new(())).await.unwrap();
             assert_eq!(!renewed.stored[0].receipts.is_empty(), is_there);
             assert!(renewed.unknown.is_empty());

@@ -3,8 +3,9 @@
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// A bounded map with optional expiry, shared by threads.
 ///
@@ -139,7 +140,7 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
 
     fn lock(&self) -> MutexGuard<'_, Generations<K, V>> {
         // A panic elsewhere leaves the maps whole: each step on them is complete or not begun.
-        self.generations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.generations.lock()
     }
 }
 

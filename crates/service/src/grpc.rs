@@ -8,6 +8,7 @@ pub mod moved;
 pub mod pace;
 pub mod pieces;
 pub mod probe;
+mod reason;
 pub mod retry;
 pub mod server;
 pub mod slow;

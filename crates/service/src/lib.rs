@@ -5,6 +5,7 @@
 //! the command that a process runs, and starts no task that its caller did not ask for.
 
 pub mod cache;
+pub mod clock;
 pub mod config;
 pub mod files;
 pub mod grpc;

@@ -73,13 +73,13 @@ mod tests {
             Builder::new_multi_thread().max_blocking_threads(LOOK_UPS_MAX + 1).enable_all().build();
         let runtime = runtime.unwrap();
         let (answers, name_server) = mpsc::channel::<()>();
-        let name_server = std::sync::Arc::new(std::sync::Mutex::new(name_server));
+        let name_server = std::sync::Arc::new(parking_lot::Mutex::new(name_server));
         runtime.block_on(async {
             for _ in 0..2 * LOOK_UPS_MAX {
                 let name_server = std::sync::Arc::clone(&name_server);
                 let hanging = in_turn(move || {
                     // It ends with the test.
-                    let _ = name_server.lock().unwrap().recv();
+                    let _ = name_server.lock().recv();
                     Ok(())
                 });
                 timeout(Duration::from_millis(1), hanging).await.unwrap_err();

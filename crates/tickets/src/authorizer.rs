@@ -9,7 +9,7 @@ use coffer_model::session::{PROOF_HEADER, ProofError, SessionProof};
 use coffer_model::signing::PublicKey;
 use coffer_model::ticket::{Grant, Ticket, TicketError};
 use coffer_service::cache::BoundedCache;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_service::observe::audit::note;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
@@ -56,12 +56,12 @@ pub struct Admitted {
 
 fn refuse(error: &TicketError) -> Status {
     let reason = match error {
-        TicketError::Malformed(_) | TicketError::Forged => "TICKET_FORGED",
-        TicketError::Expired => "TICKET_EXPIRED",
-        TicketError::Foreign => "TICKET_FOREIGN",
-        TicketError::NotAllowed => "TICKET_NOT_ALLOWED",
+        TicketError::Malformed(_) | TicketError::Forged => Reason::TicketForged,
+        TicketError::Expired => Reason::TicketExpired,
+        TicketError::Foreign => Reason::TicketForeign,
+        TicketError::NotAllowed => Reason::TicketNotAllowed,
     };
-    tracing::warn!(reason, "ticket rejected");
+    tracing::warn!(reason = reason.as_str(), "ticket rejected");
     status(Code::PermissionDenied, reason, &error.to_string(), &[])
 }
 
@@ -81,7 +81,7 @@ impl Authorizer {
     fn proof(&self, metadata: &MetadataMap, now: Present) -> Result<SessionProof, Status> {
         let refused = |message: &str| {
             tracing::warn!("session proof rejected");
-            status(Code::Unauthenticated, "SESSION_PROOF_INVALID", message, &[])
+            status(Code::Unauthenticated, Reason::SessionProofInvalid, message, &[])
         };
         let value = metadata.get_bin(PROOF_HEADER);
         let value = value.ok_or_else(|| refused("this call requires a session; log in first"))?;
@@ -98,7 +98,7 @@ impl Authorizer {
             .map_err(|error| {
                 tracing::warn!("session proof rejected");
                 let (text, facts) = (error.to_string(), error.facts());
-                status(Code::Unauthenticated, error.reason(), &text, &facts)
+                status(Code::Unauthenticated, Reason::from(&error), &text, &facts)
             })?
             .into_inner();
         self.proofs.insert(bytes.to_vec(), proof.clone());
@@ -112,18 +112,17 @@ impl Authorizer {
             // Whoever still has access gets another one.
             Refusal::Void => refuse(&TicketError::Expired),
             Refusal::Ended => {
-                let reason = "SESSION_CLOSED";
-                tracing::warn!(reason, "ticket rejected");
+                tracing::warn!(reason = Reason::SessionClosed.as_str(), "ticket rejected");
                 let message = "session expired or revoked; log in again";
-                status(Code::Unauthenticated, "SESSION_CLOSED", message, &[])
+                status(Code::Unauthenticated, Reason::SessionClosed, message, &[])
             }
             Refusal::Unknown => {
                 let message = "cannot verify the session: no metadata member responded";
-                status(Code::Unavailable, "SESSION_UNKNOWN", message, &[])
+                status(Code::Unavailable, Reason::SessionUnknown, message, &[])
             }
             Refusal::TooMany => {
                 let message = "too many active sessions on this server; try again later";
-                let (code, reason) = (Code::ResourceExhausted, "OVERLOADED");
+                let (code, reason) = (Code::ResourceExhausted, Reason::Overloaded);
                 status_with_retry(code, reason, message, &[], OVERLOAD_PAUSE)
             }
         })
@@ -192,7 +191,7 @@ impl Admitted {
         if used > bytes_max {
             self.used.fetch_sub(bytes, Ordering::Relaxed);
             let message = "the ticket's byte allowance is exhausted; request a new ticket";
-            return Err(status(Code::PermissionDenied, "TICKET_BUDGET", message, &[]));
+            return Err(status(Code::PermissionDenied, Reason::TicketBudget, message, &[]));
         }
         Ok(())
     }

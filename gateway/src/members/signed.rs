@@ -5,22 +5,24 @@ use coffer_model::answer::Method;
 use coffer_model::encoding::decode;
 use coffer_model::id::MemberId;
 use coffer_proto::ask::{decode_message, response_of};
+use coffer_proto::rpcs::Auth;
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::caller::refused_elsewhere;
-use coffer_service::grpc::status::{of_refusal, status};
+use coffer_service::grpc::status::{Reason, of_refusal, status};
 use coffer_service::grpc::watch::{name_wrapped, wraps};
 use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
-use super::{Members, directory, id_text};
+use super::relay::directory;
+use super::{Members, id_text};
 
 impl Members {
     pub(crate) async fn relay(
         &self,
         request: Request<pb::AskRequest>,
     ) -> Result<Response<pb::AskResponse>, Status> {
-        let malformed = |text: &str| status(Code::InvalidArgument, "MALFORMED", text, &[]);
+        let malformed = |text: &str| status(Code::InvalidArgument, Reason::Malformed, text, &[]);
         let ask = request.get_ref();
         let method = ask.header().map_err(|error| malformed(&error.to_string()))?.method;
         if !wraps(&request, method.name()) {
@@ -28,8 +30,8 @@ impl Members {
         }
         let (note, member) = (note_of(&request), ask.member.map(MemberId::from_u64));
         let passed = match object_of(method, ask.message.clone()) {
-            Some(object) => self.pass_on(request, object)?,
-            None => self.pass_on_any(request)?,
+            Some(object) => self.pass_on(request, Auth::Required, Some(object))?,
+            None => self.pass_on(request, Auth::Optional, None)?,
         };
         let call = async |channel| {
             let mut request = passed.request();

@@ -6,11 +6,11 @@ use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coffer_detect::{Detector, Hit, Record, Rule, Scope, Severity, Thresholds};
 use coffer_service::files::{PRIVATE_FILE, create_private_dir, sync_directory};
 use coffer_service::observe::audit::{AuditLog, Event, Subject};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster::group::ROLE;
 use crate::config::DetectionConfig;
@@ -73,11 +73,11 @@ impl Detection {
     }
 
     pub(crate) fn detector(&self) -> MutexGuard<'_, Detector> {
-        self.detector.lock().unwrap_or_else(PoisonError::into_inner)
+        self.detector.lock()
     }
 
     pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 
     /// Applies the rules to a line of the log.
@@ -133,7 +133,7 @@ impl Detection {
 
     /// Writes a scope to disk if it has changed. Blocks.
     pub(crate) fn save(&self, scope: Scope) -> io::Result<()> {
-        let mut saved = self.saved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut saved = self.saved.lock();
         let wanted = self.detector().sequence(scope);
         if saved[scope as usize] == wanted {
             return Ok(());

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::MemberId;
@@ -158,8 +158,7 @@ pub(crate) fn unix_ms() -> u64 {
     if let Some(now) = crate::member::simulation::unix_ms() {
         return now;
     }
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    coffer_service::clock::now_ms()
 }
 
 /// A reading of this member's own clock.

@@ -6,7 +6,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use coffer_model::op::Op;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Status};
 
 /// Room that is kept for what is deleted, purged and compacted: a part of the volume, within these bounds.
@@ -51,7 +51,7 @@ impl Room {
             return Ok(());
         }
         let text = "the metadata members' disks are nearly full";
-        Err(status(Code::ResourceExhausted, "DISK_FULL", text, &[]))
+        Err(status(Code::ResourceExhausted, Reason::DiskFull, text, &[]))
     }
 }
 

@@ -1,9 +1,9 @@
 //! Whether gateways are running that cannot relay signed answers. A client that has seen a signed answer accepts no other, so
 //! members must not start to sign before those gateways are gone.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// Gateways poll a member every two seconds, and try the next one after five.
@@ -16,11 +16,11 @@ pub(crate) struct OldGateways(Mutex<Option<Instant>>);
 impl OldGateways {
     /// Notes a call of one, or that one may be running.
     pub(crate) fn note(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     pub(crate) fn are_gone(&self) -> bool {
-        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.0.lock();
         last.is_none_or(|last| last.elapsed() >= GONE_AFTER)
     }
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use coffer_metadata_core::{TableError, Tables, query};
 use coffer_model::descriptor::{Descriptor, DescriptorError, Member, SignedDescriptor};
@@ -15,6 +15,7 @@ use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::RwLock;
 
 use crate::cluster::clock::Clock;
 use crate::config::Config;
@@ -244,7 +245,7 @@ impl Group {
     /// Takes a later descriptor, and notes which members that were known so far are still in the Raft
     /// group. Says whether anything changed.
     pub(crate) fn follow(&self, latest: Option<Descriptor>, in_raft: &BTreeSet<u64>) -> bool {
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.write();
         let known: Vec<Member> =
             current.descriptor.members.iter().chain(current.leaving.iter()).cloned().collect();
         let descriptor = match latest {
@@ -277,8 +278,8 @@ impl Group {
         current.descriptor.members.iter().chain(current.leaving.iter()).cloned().collect()
     }
 
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, Current> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> parking_lot::RwLockReadGuard<'_, Current> {
+        self.current.read()
     }
 
     /// Who a certificate belongs to, if the descriptor names them. A certificate alone admits nobody.

@@ -5,12 +5,12 @@
 //! from anew after it was itself stopped, for then it could not hear.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::{Descriptor, Replaced};
 use coffer_model::id::{MemberId, NodeId};
 use coffer_proto::{internal, v1};
+use parking_lot::Mutex;
 
 use crate::cluster::clock::unix_ms;
 
@@ -50,7 +50,7 @@ struct State {
 impl Heard {
     /// Looks who belongs to the cluster: whoever is new counts as heard from now.
     pub(crate) fn look(&self, descriptor: &Descriptor, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let members = descriptor.members.iter().map(|member| Seat::Member(member.id));
         let seats: Vec<Seat> =
             members.chain(descriptor.nodes.iter().map(|node| Seat::Node(node.id))).collect();
@@ -70,25 +70,25 @@ impl Heard {
 
     /// Notes that a process was heard from.
     pub(crate) fn note(&self, seat: Seat, now: Instant) {
-        if let Some(last) = self.lock().last.get_mut(&seat) {
+        if let Some(last) = self.0.lock().last.get_mut(&seat) {
             *last = (*last).max(now);
         }
     }
 
     /// Notes how a process does, by its own word just now.
     pub(crate) fn note_process(&self, seat: Seat, told: &internal::ProcessStatus) {
-        self.lock().processes.insert(seat, process_status(told, unix_ms()));
+        self.0.lock().processes.insert(seat, process_status(told, unix_ms()));
     }
 
     /// How a process does, if it has said so to this member.
     pub(crate) fn process(&self, seat: Seat) -> Option<v1::ProcessStatus> {
-        self.lock().processes.get(&seat).copied()
+        self.0.lock().processes.get(&seat).copied()
     }
 
     /// How long a process has been silent. Of who is not known, or if this member has not looked for too
     /// long to know, that is no time at all.
     pub(crate) fn silent_for(&self, seat: Seat, now: Instant) -> Duration {
-        let state = self.lock();
+        let state = self.0.lock();
         let ran = state
             .looked
             .is_some_and(|looked| now.saturating_duration_since(looked) < STOPPED_AFTER);
@@ -96,10 +96,6 @@ impl Heard {
             Some(last) if ran => now.saturating_duration_since(*last),
             _ => Duration::ZERO,
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,7 +5,7 @@
 //! themselves: whoever answers at a member's address has to be that member, or nothing is sent.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
@@ -21,6 +21,7 @@ use coffer_service::tcp;
 use coffer_service::tls::LiveTls;
 use coffer_service::tls::process_id::{ProcessId, process_of_certificate};
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, RwLock};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -140,12 +141,12 @@ impl MemberChannels {
         })
     }
 
-    fn write(&self) -> std::sync::RwLockWriteGuard<'_, BTreeMap<MemberId, Arc<MemberChannel>>> {
-        self.all.write().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self) -> parking_lot::RwLockWriteGuard<'_, BTreeMap<MemberId, Arc<MemberChannel>>> {
+        self.all.write()
     }
 
     fn get(&self, member: MemberId) -> Option<Arc<MemberChannel>> {
-        self.all.read().unwrap_or_else(PoisonError::into_inner).get(&member).cloned()
+        self.all.read().get(&member).cloned()
     }
 
     /// The channel for Raft's own messages.
@@ -172,7 +173,7 @@ impl MemberChannels {
     /// Notes that a member answered a message of Raft's.
     pub(crate) fn note_answer(&self, member: MemberId) {
         if let Some(peer) = self.get(member) {
-            *peer.answered.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+            *peer.answered.lock() = Some(Instant::now());
         }
     }
 
@@ -184,7 +185,7 @@ impl MemberChannels {
     /// The same, with how lately.
     pub(crate) fn answered_within(&self, member: MemberId, within: Duration) -> bool {
         self.get(member).is_some_and(|peer| {
-            let answered = *peer.answered.lock().unwrap_or_else(PoisonError::into_inner);
+            let answered = *peer.answered.lock();
             answered.is_some_and(|at| at.elapsed() <= within)
         })
     }
@@ -192,7 +193,7 @@ impl MemberChannels {
     /// Notes that a member answered a greeting, and whether it votes.
     pub(crate) fn note_greeted(&self, member: MemberId, votes: bool) {
         let Some(peer) = self.get(member) else { return };
-        let mut greeted = peer.greeted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut greeted = peer.greeted.lock();
         if greeted.is_missed {
             tracing::info!(%member, address = peer.address, "the member is reachable again");
         }
@@ -202,7 +203,7 @@ impl MemberChannels {
     /// Notes why a member did not answer a greeting. Once that has lasted, the log says so, and where the member should be.
     pub(crate) fn note_missed(&self, member: MemberId, cause: &str) {
         let Some(peer) = self.get(member) else { return };
-        let mut greeted = peer.greeted.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut greeted = peer.greeted.lock();
         if !greeted.is_missed && greeted.at.elapsed() > UNREACHED_AFTER {
             greeted.is_missed = true;
             tracing::warn!(%member, address = peer.address, cause, "a member is unreachable");
@@ -211,7 +212,7 @@ impl MemberChannels {
 
     fn greeted(&self, member: MemberId) -> Option<Greeted> {
         let peer = self.get(member)?;
-        Some(*peer.greeted.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(*peer.greeted.lock())
     }
 
     /// Whether a member votes, as it has said.

@@ -2,11 +2,11 @@
 //! It is kept in memory only; after a change of leaders the nodes' next reports bring it back.
 
 use std::collections::{BTreeSet, HashMap};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::id::{ChunkId, NodeId};
 use coffer_model::log::NodeReport;
+use parking_lot::Mutex;
 
 /// A node that did not report for this long counts as gone.
 const SILENT_MAX: Duration = Duration::from_secs(15);
@@ -70,7 +70,7 @@ impl Nodes {
         logged: Option<&NodeReport>,
         now: Instant,
     ) -> Result<bool, Stale> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let seen = state.seen.get(&report.node).map(|seen| &seen.report);
         let newest = [seen, logged].into_iter().flatten().map(|former| former.number).max();
         if let Some(newest) = newest.filter(|newest| *newest > report.number) {
@@ -86,7 +86,7 @@ impl Nodes {
 
     /// Those of the lost chunks that no node has named before.
     pub(crate) fn newly_lost(&self, mut chunks: Vec<ChunkId>) -> Vec<ChunkId> {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.lost.len() >= LOST_KNOWN_MAX {
             state.lost.clear();
         }
@@ -96,7 +96,7 @@ impl Nodes {
 
     /// Notes whether this member leads.
     pub(crate) fn set_leading(&self, leading: bool, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.leading_since = match (leading, state.leading_since) {
             (true, Some(since)) => Some(since),
             (true, None) => Some(now),
@@ -108,16 +108,12 @@ impl Nodes {
     /// seconds it takes every node for reachable.
     pub(crate) fn condition(&self, node: NodeId, now: Instant) -> (bool, Condition) {
         let recent = |at: Instant| now.saturating_duration_since(at) < SILENT_MAX;
-        let state = self.lock();
+        let state = self.0.lock();
         let new_leader = state.leading_since.is_some_and(recent);
         match state.seen.get(&node) {
             Some(seen) => (recent(seen.at) || new_leader, seen.condition.clone()),
             None => (new_leader, Condition::default()),
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

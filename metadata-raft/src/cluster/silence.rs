@@ -4,10 +4,11 @@
 //! no change and no read gets to it. The others tell it with their answers to greetings. If more than half of all
 //! members cannot reach it, it says nothing in Raft's name for a while, and they elect another one.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_proto::internal as pb;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A process that could not be reached for so long is not reached. It is greeted every second.
@@ -29,7 +30,7 @@ impl Silence {
     /// Takes up what the others have answered to a leader. Says whether it falls silent now, for so long.
     pub(crate) fn heed(&self, answers: &[Option<pb::GreetResponse>], length: Duration) -> bool {
         let unreached = answers.iter().flatten().filter(|answer| answer.unreached).count();
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         // Fewer could elect nobody.
         state.looks = if unreached * 2 > answers.len() + 1 { state.looks + 1 } else { 0 };
         if state.looks < LOOKS {
@@ -41,7 +42,7 @@ impl Silence {
 
     /// Whether it is silent.
     pub(crate) fn is_kept(&self) -> bool {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.0.lock();
         state.until.is_some_and(|until| Instant::now() < until)
     }
 }

@@ -2,13 +2,13 @@
 //! seconds. An entry is only the word of a process with a certificate.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::descriptor::Descriptor;
 use coffer_model::id::{MemberId, NodeId};
 use coffer_proto::{internal, v1 as pb};
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::cluster::group::{STORAGE_ROLE, member_of_process};
 
@@ -102,14 +102,13 @@ impl List {
         &self,
         now: Instant,
     ) -> MutexGuard<'_, BTreeMap<NodeId, (pb::WaitingNode, Instant)>> {
-        let mut nodes = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nodes = self.0.lock();
         nodes.retain(|_, (_, at)| now.saturating_duration_since(*at) < LISTED_FOR);
         nodes
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_join::token::JoinToken;
     use coffer_model::signing::Signer as _;

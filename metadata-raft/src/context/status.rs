@@ -4,22 +4,22 @@ use std::time::Duration;
 
 use coffer_metadata_core::TableError;
 use coffer_metadata_core::query::QueryError;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use tonic::{Code, Status};
 
 use crate::storage::store::TreeError;
 
 pub(crate) fn busy() -> Status {
     let text = "the metadata members are overloaded; try again shortly";
-    status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], BUSY_RETRY)
+    status_with_retry(Code::ResourceExhausted, Reason::Busy, text, &[], BUSY_RETRY)
 }
 
 pub(crate) fn stopping() -> Status {
     let text = "this metadata member is stopping; try again";
-    status_with_retry(Code::Unavailable, "STOPPING", text, &[], ELECTION_RETRY)
+    status_with_retry(Code::Unavailable, Reason::Stopping, text, &[], ELECTION_RETRY)
 }
 
-pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
+pub(crate) fn invalid(reason: Reason, text: &str) -> Status {
     status(Code::InvalidArgument, reason, text, &[])
 }
 
@@ -27,7 +27,7 @@ pub(crate) fn invalid(reason: &'static str, text: &str) -> Status {
 pub(crate) fn store_failed(error: TableError) -> Status {
     tracing::error!(%error, "cannot read the metadata store");
     let text = "this metadata member cannot read its store; try another member";
-    status(Code::Unavailable, "STORE_FAILED", text, &[])
+    status(Code::Unavailable, Reason::StoreFailed, text, &[])
 }
 
 pub(crate) fn tree_failed(error: TreeError) -> Status {
@@ -35,7 +35,7 @@ pub(crate) fn tree_failed(error: TreeError) -> Status {
         TreeError::Store(error) => store_failed(error),
         TreeError::NotIndexed => {
             let text = "this metadata member is still indexing its log; try another member";
-            status(Code::Unavailable, "NOT_INDEXED", text, &[])
+            status(Code::Unavailable, Reason::NotIndexed, text, &[])
         }
     }
 }
@@ -43,16 +43,23 @@ pub(crate) fn tree_failed(error: TreeError) -> Status {
 pub(crate) fn query_refused(error: QueryError) -> Status {
     match error {
         QueryError::Store(error) => store_failed(error),
-        QueryError::Denied => status(Code::PermissionDenied, "DENIED", "permission denied", &[]),
+        QueryError::Denied => {
+            status(Code::PermissionDenied, Reason::Denied, "permission denied", &[])
+        }
         QueryError::NotFound => {
-            status(Code::NotFound, "NOT_FOUND", "the file or directory does not exist", &[])
+            status(Code::NotFound, Reason::NotFound, "the file or directory does not exist", &[])
         }
         QueryError::Purged => {
             // Clients that do not know the reason must not take it for an item that did not exist.
-            status(Code::FailedPrecondition, "PURGED", "the content at that time was purged", &[])
+            status(
+                Code::FailedPrecondition,
+                Reason::Purged,
+                "the content at that time was purged",
+                &[],
+            )
         }
         QueryError::NotADirectory => {
-            status(Code::FailedPrecondition, "NOT_A_DIRECTORY", "not a directory", &[])
+            status(Code::FailedPrecondition, Reason::NotADirectory, "not a directory", &[])
         }
         QueryError::NoHistory { since } => {
             let facts = [("history_since", since.unwrap_or_default().to_string())];
@@ -60,9 +67,9 @@ pub(crate) fn query_refused(error: QueryError) -> Status {
                 Some(_) => "no history is available for that time",
                 None => "history is not available yet; try again in a minute",
             };
-            status(Code::FailedPrecondition, "NO_HISTORY", text, &facts)
+            status(Code::FailedPrecondition, Reason::NoHistory, text, &facts)
         }
-        QueryError::Invalid(what) => invalid("INVALID", what),
+        QueryError::Invalid(what) => invalid(Reason::Invalid, what),
     }
 }
 

@@ -992,7 +992,7 @@ async fn a_failed_write_ends_the_member_and_the_next_start_recovers() {
         let alice = User::registered(&group, 0, "alice").await;
         let before = alice.create(&channel, "before", &[]).await;
         let member = group.members[0].take().unwrap();
-        *member.store.fault.lock().unwrap() = Some(fault);
+        *member.store.fault.lock() = Some(fault);
         let submission = alice.submission(Draft::default().file(alice.home, "lost", &[], 0));
         let request = alice.request(pb::SubmitRequest { submission: submission.clone().into() });
         let shutdown = Shutdown::new();

@@ -105,7 +105,8 @@ impl Appends {
 #[cfg(test)]
 mod tests {
 
-    use std::sync::{Arc, Mutex};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
 
     use openraft::CommittedLeaderId;
     use tokio::time::sleep;
@@ -131,7 +132,7 @@ mod tests {
         let heartbeat = Duration::from_millis(150);
         let sent = Arc::new(Mutex::new(Vec::new()));
         let line = |request: Request, _| {
-            sent.lock().unwrap().push(request.entries.len());
+            sent.lock().push(request.entries.len());
             let takes = if request.entries.is_empty() { Duration::ZERO } else { heartbeat * 6 };
             async move {
                 sleep(takes).await;
@@ -151,7 +152,7 @@ mod tests {
             panic!("only what was on its way has arrived")
         };
         assert_eq!(last.index, 6);
-        let sent = sent.lock().unwrap().clone();
+        let sent = sent.lock().clone();
         assert_eq!(sent[0], 2);
         assert!(sent.len() > 4 && sent[1..].iter().all(|entries| *entries == 0), "{sent:?}");
     }

@@ -3,10 +3,11 @@
 //!
 //! This only delays or drops messages, as a network may. It never answers for a follower.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
@@ -26,10 +27,6 @@ pub(crate) struct Round {
     done: CancellationToken,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Confirmations {
     /// Runs a confirmation, one at a time. Also returns the followers that have answered, fastest first.
     pub(crate) async fn run<T>(
@@ -39,15 +36,15 @@ impl Confirmations {
     ) -> (T, Vec<MemberId>) {
         let round =
             Arc::new(Round { first, answered: Mutex::default(), done: CancellationToken::new() });
-        *lock(&self.0) = Some(Arc::clone(&round));
+        *self.0.lock() = Some(Arc::clone(&round));
         let result = confirm.await;
-        *lock(&self.0) = None;
+        *self.0.lock() = None;
         round.done.cancel();
-        (result, std::mem::take(&mut *lock(&round.answered)))
+        (result, std::mem::take(&mut *round.answered.lock()))
     }
 
     pub(crate) fn current(&self) -> Option<Arc<Round>> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -60,12 +57,11 @@ impl Round {
     }
 
     pub(crate) fn answered(&self, follower: MemberId) {
-        lock(&self.answered).push(follower);
+        self.answered.lock().push(follower);
     }
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use tokio::time::sleep;
 

@@ -8,12 +8,12 @@
 //! the newest mark they were told with each report.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use coffer_metadata_core::state::CORE_VERSION_SIGNED;
 use coffer_metadata_core::{TableError, Tables, query};
 use coffer_model::id::MemberId;
 use coffer_proto::internal as pb;
+use parking_lot::Mutex;
 
 use crate::storage::store::{TreeError, View};
 
@@ -54,29 +54,25 @@ pub(crate) struct Histories(Mutex<HashMap<MemberId, bool>>);
 impl Histories {
     /// Notes whether a member has the same log. Says whether that is news.
     pub(crate) fn note(&self, member: MemberId, is_same: bool) -> bool {
-        self.lock().insert(member, is_same) != Some(is_same)
+        self.0.lock().insert(member, is_same) != Some(is_same)
     }
 
     /// What was noted of a member counts no more: it has gone on since.
     pub(crate) fn forget(&self, member: MemberId) {
-        self.lock().remove(&member);
+        self.0.lock().remove(&member);
     }
 
     /// Whether a member has the same log; none if they were not compared yet.
     pub(crate) fn is_same(&self, member: MemberId) -> Option<bool> {
-        self.lock().get(&member).copied()
+        self.0.lock().get(&member).copied()
     }
 
     /// Whether this log is that of a minority: more than half of all members, of whom `others` are the other ones, have
     /// another one.
     pub(crate) fn is_outnumbered(&self, others: &[MemberId]) -> bool {
-        let known = self.lock();
+        let known = self.0.lock();
         let different = others.iter().filter(|member| known.get(member) == Some(&false)).count();
         different * 2 > others.len() + 1
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<MemberId, bool>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

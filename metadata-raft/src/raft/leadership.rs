@@ -1,9 +1,10 @@
 //! Which member leads, as far as this one knows.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -74,11 +75,11 @@ pub(crate) struct Heartbeats(Arc<Mutex<Option<Instant>>>);
 impl Heartbeats {
     /// A leader's message was taken.
     pub(crate) fn note(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.0.lock() = Some(Instant::now());
     }
 
     pub(crate) fn last(&self) -> Option<Instant> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn is_recent(&self, within: Duration) -> bool {

@@ -2,8 +2,8 @@
 //! are under way more waits. A command is done when the entry that holds it is committed and applied
 //! here.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use coffer_metadata_core::{Command, Reply};
@@ -11,6 +11,7 @@ use coffer_model::id::MemberId;
 use coffer_model::log::SystemOp;
 use coffer_service::process::shutdown::Shutdown;
 use openraft::error::ClientWriteError;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -134,7 +135,7 @@ impl Proposer {
     /// Has log time moved soon, if nobody asked for that lately; does not wait for it. Reads do this,
     /// so that sessions run out where nobody writes.
     pub(crate) fn nudge_tick(&self) {
-        let mut nudged = self.nudged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut nudged = self.nudged.lock();
         if nudged.is_none_or(|last| last.elapsed() >= NUDGE_EVERY) {
             *nudged = Some(Instant::now());
             // If the queue is full, log time moves anyway.

@@ -10,10 +10,11 @@
 //! together with a member that has forgotten its successor. So until this member votes, it takes entries only from a
 //! leader that at least half of all members follow, itself not counted: those that are left are no majority.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -48,7 +49,7 @@ impl Voting {
     }
 
     pub(crate) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     /// Refuses the entries of a leader of whom it is not known that enough others follow it.
@@ -58,7 +59,7 @@ impl Voting {
         }
         self.state().refused = Some(leader);
         let text = "this metadata member has a new store and accepts entries only after other members confirm the leader";
-        Err(status(Code::Unavailable, "CATCHING_UP", text, &[]))
+        Err(status(Code::Unavailable, Reason::CatchingUp, text, &[]))
     }
 
     /// Waits until the member votes.

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use coffer_model::id::NodeId;
 use coffer_proto::{internal, v1 as pb};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits, calling_process};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::process::health::alive_while;
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::RELOAD_EVERY;
@@ -59,7 +59,7 @@ impl Waiter {
 
 fn restored(facts: &[(&str, String)]) -> Status {
     let text = "the cluster is being restored; an administrator must run `coffer member accept`";
-    status(Code::Unavailable, "RESTORED", text, facts)
+    status(Code::Unavailable, Reason::Restored, text, facts)
 }
 
 async fn route(
@@ -137,7 +137,8 @@ async fn announce(
 ) -> Result<internal::AnnounceResponse, Status> {
     let announced = Announced::of(request.get_ref())
         .filter(|it| calling_process(&request).is_some_and(|caller| it.is_of(caller)));
-    let announced = announced.ok_or_else(|| invalid("MALFORMED", "invalid server description"))?;
+    let announced =
+        announced.ok_or_else(|| invalid(Reason::Malformed, "invalid server description"))?;
     waiter
         .newcomers
         .note(announced, Instant::now())

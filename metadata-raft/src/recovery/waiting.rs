@@ -5,7 +5,7 @@
 //! the restored state lacks. Descriptors carry their own signatures, so anybody may do that.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_metadata_core::{Overlay, Prepared, TableError, apply, query, recovery};
@@ -17,9 +17,10 @@ use coffer_model::recovery::{Recovery, restore_code};
 use coffer_model::signing::Signer as _;
 use coffer_proto::{internal, v1 as pb};
 use coffer_service::grpc::channel::ChannelPool;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsError};
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -100,7 +101,7 @@ impl Waiter {
     }
 
     pub(super) fn recovery(&self) -> Recovery {
-        *lock(&self.recovery)
+        *self.recovery.lock()
     }
 
     pub(super) fn descriptor(&self) -> Result<Descriptor, Status> {
@@ -120,14 +121,14 @@ impl Waiter {
         let descriptor = self.descriptor()?;
         if descriptor.node_key(node).is_some() {
             (report.report, report.lost_chunk_ids, report.fault) = Default::default();
-            lock(&self.reports).insert(node, report);
+            self.reports.lock().insert(node, report);
         }
         Ok(descriptor.number)
     }
 
     /// Whether every storage node that is running has handed over its descriptors.
     fn is_ready(&self, descriptor: &Descriptor) -> bool {
-        let reports = lock(&self.reports);
+        let reports = self.reports.lock();
         let is_done = |node: &StorageNode| {
             reports.get(&node.id).is_some_and(|it| it.descriptor_number <= descriptor.number)
         };
@@ -138,12 +139,12 @@ impl Waiter {
     pub(super) async fn change_descriptor(self: Arc<Self>, signed: Vec<u8>) -> Result<u64, Status> {
         let current = self.descriptor()?;
         let is_mine = next_after(&self.records, &current, &signed)?
-            .is_some_and(|next| self.is_mine(&next, &lock(&self.recovery)));
+            .is_some_and(|next| self.is_mine(&next, &self.recovery.lock()));
         if is_mine {
             if !self.is_ready(&current) {
                 return Err(status(
                     Code::Unavailable,
-                    "NOT_READY",
+                    Reason::NotReady,
                     "the storage nodes have not reported yet; try again",
                     &[],
                 ));
@@ -178,12 +179,12 @@ impl Waiter {
         let text = format!(
             "the metadata member at {address} is still running, and may have newer data; stop it first"
         );
-        Err(status(Code::FailedPrecondition, "MEMBER_RUNNING", &text, &[]))
+        Err(status(Code::FailedPrecondition, Reason::MemberRunning, &text, &[]))
     }
 
     /// Applies the next descriptor. Only with `may_accept` can it end the wait. Blocks.
     fn apply(&self, signed: &[u8], may_accept: bool) -> Result<(), Status> {
-        let mut recovery = lock(&self.recovery);
+        let mut recovery = self.recovery.lock();
         let current = self.descriptor()?;
         let Some(next) = next_after(&self.records, &current, signed)? else { return Ok(()) };
         let (is_mine, recovered) =
@@ -191,7 +192,7 @@ impl Waiter {
         if self.accepted.is_cancelled() || is_mine && !(may_accept && recovered.is_some()) {
             return Err(status(
                 Code::Aborted,
-                "NOT_APPLIED",
+                Reason::NotApplied,
                 "the restored member has changed meanwhile; try again",
                 &[],
             ));
@@ -202,7 +203,7 @@ impl Waiter {
         if latest_descriptor(&tables).map_err(store_failed)?.as_ref() != Some(&next) {
             return Err(status(
                 Code::FailedPrecondition,
-                "NOT_APPLIED",
+                Reason::NotApplied,
                 "the restored state cannot take this descriptor",
                 &[],
             ));
@@ -242,11 +243,11 @@ impl Waiter {
 
     /// The status, as far as one member can tell. Blocks.
     pub(super) fn status(&self) -> Result<pb::GetStatusResponse, Status> {
-        let nonce = lock(&self.recovery).nonce().to_vec().into();
+        let nonce = self.recovery.lock().nonce().to_vec().into();
         let descriptor = self.descriptor()?;
         let (is_ready, view, now) =
             (self.is_ready(&descriptor), View::of(&self.store), Instant::now());
-        let reports = lock(&self.reports).clone();
+        let reports = self.reports.lock().clone();
         let status = || -> Result<_, TableError> {
             let (logged, totals, policy) =
                 (query::nodes(&view)?, query::totals(&view)?, query::policy(&view)?);
@@ -321,7 +322,8 @@ fn next_after(
     current: &Descriptor,
     signed: &[u8],
 ) -> Result<Option<Descriptor>, Status> {
-    let refused = |error: &dyn std::error::Error| invalid("RECORD_REFUSED", &error.to_string());
+    let refused =
+        |error: &dyn std::error::Error| invalid(Reason::RecordRefused, &error.to_string());
     let signed: SignedDescriptor =
         decode("signed descriptor", signed).map_err(|error| refused(&error))?;
     let next: Descriptor = decode("descriptor", &signed.bytes).map_err(|error| refused(&error))?;
@@ -329,8 +331,4 @@ fn next_after(
         return Ok(None);
     }
     signed.verify_next(&records.cluster, current).map(Some).map_err(|error| refused(&error))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -12,6 +12,7 @@ use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, LeafHash, Object, Role};
 use coffer_model::op::{Change, Op, Rejection};
 use coffer_model::time::LogTime;
+use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::{Act, Decision, Grant, Objects};
 
 use crate::audit::kind_name;
@@ -26,8 +27,6 @@ const LIST: &str = "list";
 pub(crate) const LOSE_CHUNK: &str = "lose_chunk";
 /// People on an access list that are written down.
 const PEOPLE_MAX: usize = 100;
-/// A reason that has none of its own.
-const REFUSED: &str = "REFUSED";
 
 /// What administrators and newcomers change; each has the name of its method.
 const ADMINISTRATION: [&str; 6] =
@@ -166,27 +165,29 @@ fn act(op: &Op, payloads: &Payloads) -> Act {
 /// What a refused op is in the log, and why: by the reasons that refused calls have.
 const fn refusal(rejection: &Rejection) -> (Decision, &'static str) {
     let reason = match rejection {
-        Rejection::Denied | Rejection::Restricted => return (Decision::Denied, "DENIED"),
+        Rejection::Denied | Rejection::Restricted => {
+            return (Decision::Denied, Reason::Denied.as_str());
+        }
         Rejection::Conflict { .. }
         | Rejection::InodeExists
         | Rejection::AccessChanged
-        | Rejection::KeysStale => "VERSION_CONFLICT",
-        Rejection::NotFound => "NOT_FOUND",
-        Rejection::NotADirectory => "NOT_A_DIRECTORY",
-        Rejection::IsADirectory => "IS_A_DIRECTORY",
-        Rejection::NotEmpty => "DIRECTORY_NOT_EMPTY",
-        Rejection::IntoItself => "INTO_ITSELF",
-        Rejection::CrossHome => "OTHER_HOME",
-        Rejection::TooDeep => "TOO_DEEP",
-        Rejection::NameTaken => "NAME_TAKEN",
-        Rejection::InviteRequired => "INVITE_REQUIRED",
-        Rejection::QuotaExceeded => "QUOTA_EXCEEDED",
+        | Rejection::KeysStale => Reason::VersionConflict,
+        Rejection::NotFound => Reason::NotFound,
+        Rejection::NotADirectory => Reason::NotADirectory,
+        Rejection::IsADirectory => Reason::IsADirectory,
+        Rejection::NotEmpty => Reason::DirectoryNotEmpty,
+        Rejection::IntoItself => Reason::IntoItself,
+        Rejection::CrossHome => Reason::OtherHome,
+        Rejection::TooDeep => Reason::TooDeep,
+        Rejection::NameTaken => Reason::NameTaken,
+        Rejection::InviteRequired => Reason::InviteRequired,
+        Rejection::QuotaExceeded => Reason::QuotaExceeded,
         Rejection::ReceiptsExpired
         | Rejection::Manifest
         | Rejection::Payload
-        | Rejection::Invalid(_) => REFUSED,
+        | Rejection::Invalid(_) => Reason::Refused,
     };
-    (Decision::Failed, reason)
+    (Decision::Failed, reason.as_str())
 }
 
 /// What a question asks for: content, or anything else, and of what.

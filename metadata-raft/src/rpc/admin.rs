@@ -23,7 +23,7 @@ use coffer_proto::v1 as pb;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::admin_service_server::AdminService;
 use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Note, note, note_of};
 use tonic::{Code, Request, Response, Status};
 
@@ -98,7 +98,7 @@ impl AdminService for Admin {
             next.verify_next(&cluster, &former).map_err(|error| refused(&error))?;
             if Recovery::between(&former, &wanted).is_some() {
                 let text = "this cluster is running; only a restored member accepts a recovery";
-                return Err(status(Code::FailedPrecondition, "NOT_RESTORED", text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::NotRestored, text, &[]));
             }
             has_enough_voters(&voters, &former, &wanted)?;
             keeps_holders(view, &former, &wanted)?;
@@ -144,15 +144,15 @@ impl AdminService for Admin {
                     layouts.in_force().version(),
                     layouts.in_force().partition_bits()
                 );
-                return Err(status(Code::FailedPrecondition, "NOT_NEXT", &text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::NotNext, &text, &[]));
             }
             if next.nodes().iter().any(|node| descriptor.node_key(*node).is_none()) {
                 let text = "the layout includes a storage node that is not in the descriptor";
-                return Err(status(Code::FailedPrecondition, "NOT_IN_DESCRIPTOR", text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::NotInDescriptor, text, &[]));
             }
             if layouts.former().len() >= FORMER_LAYOUTS_MAX {
                 let text = "too many layout changes are still in progress; see `coffer repair status`";
-                return Err(status(Code::FailedPrecondition, "LAYOUTS_PENDING", text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::LayoutsPending, text, &[]));
             }
             Ok(Checked::Next)
         });
@@ -176,7 +176,7 @@ impl AdminService for Admin {
         let pb::GiveOrderRequest { order, signatures } = request.into_inner();
         if order.len() > ORDER_BYTES_MAX || signatures.len() > SIGNATURES_MAX {
             return Err(invalid(
-                "ORDER_TOO_LARGE",
+                Reason::OrderTooLarge,
                 "the order is too large or has too many signatures",
             ));
         }
@@ -185,7 +185,7 @@ impl AdminService for Admin {
         let signatures =
             signatures.iter().map(signature).collect::<Option<Vec<(PublicKey, Signature)>>>();
         let signatures = signatures.ok_or_else(|| {
-            invalid("SIGNATURE_INVALID", "a key must be 32 bytes and a signature 64 bytes")
+            invalid(Reason::SignatureInvalid, "a key must be 32 bytes and a signature 64 bytes")
         })?;
         let number = decoded.number;
         let (cluster, bytes, by) = (self.context.cluster(), order.clone(), signatures.clone());
@@ -195,7 +195,7 @@ impl AdminService for Admin {
             note.add(|subject| subject.object = Some(text));
             if !in_force(view)?.approves(Domain::Order, &cluster, &bytes, &by) {
                 let text = "the order is not signed by enough administrators of the cluster";
-                return Err(status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]));
+                return Err(status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]));
             }
             if let Decision::Suspend { principal, .. } = what
                 && query::principal(view, &principal)
@@ -203,13 +203,13 @@ impl AdminService for Admin {
                     .is_some_and(|found| found.home.is_some())
             {
                 let text = "a group cannot be suspended; remove it from access lists instead";
-                return Err(invalid("NAME_INVALID", text));
+                return Err(invalid(Reason::NameInvalid, text));
             }
             let policy = query::policy(view).map_err(store_failed)?;
             if query::core_version(view).map_err(store_failed)? < decision_known_since(&what) {
                 let text =
                     "not all metadata members support this order yet; finish the upgrade first";
-                return Err(status(Code::FailedPrecondition, "CORE_VERSION", text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::CoreVersion, text, &[]));
             }
             let keeps_less = match &what {
                 Decision::Retention { ms } => {
@@ -230,7 +230,7 @@ impl AdminService for Admin {
                 let text = format!(
                     "the last order has number {last}; sign this order with the next number"
                 );
-                return Err(status(Code::FailedPrecondition, "NOT_NEXT", &text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::NotNext, &text, &[]));
             }
             Ok(Checked::Next)
         });
@@ -257,7 +257,7 @@ impl AdminService for Admin {
             .get_ref()
             .name
             .parse()
-            .map_err(|error: NameError| invalid("NAME_INVALID", &error.to_string()))?;
+            .map_err(|error: NameError| invalid(Reason::NameInvalid, &error.to_string()))?;
         let has_proof = request.metadata().contains_key(PROOF_HEADER);
         let proof = has_proof.then(|| self.context.proof(&request)).transpose()?;
         let about = request.extensions().get::<Note>().cloned().unwrap_or_default();
@@ -266,7 +266,7 @@ impl AdminService for Admin {
         let answer = reading(move || {
             let view = &confirmed.view;
             let text = "there is no user of this name";
-            let unknown = || status(Code::NotFound, "USER_UNKNOWN", text, &[]);
+            let unknown = || status(Code::NotFound, Reason::UserUnknown, text, &[]);
             let found = query::home_of(view, &name).map_err(store_failed)?;
             let (principal, home) = found.ok_or_else(unknown)?;
             let user = query::login_user(view, &name).map_err(store_failed)?;
@@ -340,7 +340,7 @@ impl Admin {
                 && query.is_signed_by(&group.cluster(), key, signature, group.clock.unix_ms())
         });
         let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
-        let refused = || status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]);
+        let refused = || status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]);
         signed.map(|(key, _)| key).ok_or_else(refused)
     }
 
@@ -390,7 +390,7 @@ impl Admin {
             if !is_there(&confirmed.view)? {
                 let text = "the cluster changed concurrently, or some members do not support this change yet; check the \
                     current state and sign again";
-                return Err(status(Code::Aborted, "NOT_APPLIED", text, &[]));
+                return Err(status(Code::Aborted, Reason::NotApplied, text, &[]));
             }
             query::revision(&confirmed.view).map_err(store_failed)
         })
@@ -417,7 +417,7 @@ fn has_enough_voters(voters: &[u64], former: &Descriptor, next: &Descriptor) -> 
     }
     let text =
         "too few members vote yet; wait until `coffer member list` shows no learner, and try again";
-    Err(status(Code::Aborted, "CATCHING_UP", text, &[]))
+    Err(status(Code::Aborted, Reason::CatchingUp, text, &[]))
 }
 
 /// A storage node that some layout still gives chunks to has to stay, or they would be out of reach. One that
@@ -436,7 +436,7 @@ fn keeps_holders(view: &View, former: &Descriptor, next: &Descriptor) -> Result<
                 "storage node {node} still holds chunks under an active layout; drain it and wait until other \
                  nodes hold verified copies"
             );
-            Err(status(Code::FailedPrecondition, "NODE_IN_USE", &text, &[]))
+            Err(status(Code::FailedPrecondition, Reason::NodeInUse, &text, &[]))
         }
     }
 }
@@ -451,11 +451,11 @@ fn keeps_layouts(view: &View, cluster: &ClusterId, next: &Descriptor) -> Result<
     }
     let text = "an active layout is signed by an administrator that this descriptor removes; have a remaining \
         administrator sign a new layout, and wait until the nodes have verified it";
-    Err(status(Code::FailedPrecondition, "LAYOUT_UNSIGNED", text, &[]))
+    Err(status(Code::FailedPrecondition, Reason::LayoutUnsigned, text, &[]))
 }
 
 fn refused(error: &dyn std::error::Error) -> Status {
-    status(Code::InvalidArgument, "RECORD_REFUSED", &error.to_string(), &[])
+    status(Code::InvalidArgument, Reason::RecordRefused, &error.to_string(), &[])
 }
 
 fn no_cluster() -> Status {

@@ -15,7 +15,7 @@ use coffer_model::signing::{PublicKey, Signature};
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::audit_service_server::AuditService;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{AuditLog, Note};
 use tonic::{Code, Request, Response, Status};
 
@@ -118,13 +118,13 @@ impl Audit {
         is_signed_by: impl FnOnce(&ClusterId, &PublicKey, &Signature, u64) -> bool,
     ) -> Result<(), Status> {
         let text = "the request is not signed by an administrator of the cluster, or its signature has expired";
-        let denied = || status(Code::PermissionDenied, "NOT_AN_ADMINISTRATOR", text, &[]);
+        let denied = || status(Code::PermissionDenied, Reason::NotAnAdministrator, text, &[]);
         let (group, signed) = (&self.context.group, signed.ok_or_else(denied)?);
         let key = <[u8; 32]>::try_from(signed.key.as_ref()).map(PublicKey::from_bytes);
         let signature = <[u8; 64]>::try_from(signed.signature.as_ref()).map(Signature::from_bytes);
         let (Ok(key), Ok(signature)) = (key, signature) else {
             return Err(invalid(
-                "SIGNATURE_INVALID",
+                Reason::SignatureInvalid,
                 "a key must be 32 bytes and a signature 64 bytes",
             ));
         };
@@ -158,7 +158,8 @@ fn overseen_by(view: &View, user: PrincipalId) -> Result<(UserName, Vec<InodeId>
     let found = query::principal(view, &user).map_err(query_refused)?;
     // A session is a user's, whose name was checked when it was registered.
     let name = found.and_then(|found| found.name.parse::<UserName>().ok());
-    let name = name.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", "no such user", &[]))?;
+    let name =
+        name.ok_or_else(|| status(Code::NotFound, Reason::UserUnknown, "no such user", &[]))?;
     let mut homes = query::administered_homes(view, user).map_err(store_failed)?;
     homes.extend(query::home_of(view, &name).map_err(store_failed)?.map(|(_, home)| home));
     Ok((name, homes))

@@ -10,7 +10,7 @@ use coffer_model::encoding::{decode, encode};
 use coffer_proto::internal as pb;
 use coffer_proto::internal::backup_service_server::BackupService;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status};
@@ -112,7 +112,7 @@ impl BackupService for Backups {
             {
                 return Err(status(
                     Code::FailedPrecondition,
-                    "OTHER_LOG",
+                    Reason::OtherLog,
                     "the log does not contain that point of the backup",
                     &[],
                 ));
@@ -168,7 +168,7 @@ impl Backups {
         request: &Request<T>,
         proof: Option<&pb::BackupProof>,
     ) -> Result<String, Status> {
-        let refused = |text| status(Code::PermissionDenied, "NOT_A_BACKUP", text, &[]);
+        let refused = |text| status(Code::PermissionDenied, Reason::NotABackup, text, &[]);
         let proven = calling_process(request).map(ToString::to_string).zip(proof).filter(
             |(caller, proof)| {
                 self.secret.verifies(Purpose::Call, &encode(&(caller, proof.clock_ms)), &proof.mac)
@@ -187,7 +187,7 @@ impl Backups {
         self.context.here()?;
         if self.context.integrity.unchecked_from().is_some() {
             let text = "this metadata member has not compared its state yet; try another member";
-            return Err(status(Code::Unavailable, "NOT_COMPARED", text, &[]));
+            return Err(status(Code::Unavailable, Reason::NotCompared, text, &[]));
         }
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -197,7 +197,7 @@ impl Backups {
 
 fn point_in(bytes: &[u8]) -> Result<Option<BackupPoint>, Status> {
     let point = (!bytes.is_empty()).then(|| decode("backup point", bytes));
-    point.transpose().map_err(|error| invalid("MALFORMED", &error.to_string()))
+    point.transpose().map_err(|error| invalid(Reason::Malformed, &error.to_string()))
 }
 
 fn unread(error: StoreError) -> Status {
@@ -235,7 +235,7 @@ fn stream_entries(
         if first.is_none_or(|entry| entry.log_id.index != from) {
             return Err(status(
                 Code::Unavailable,
-                "STATE_GONE",
+                Reason::StateGone,
                 "the Raft log was compacted meanwhile",
                 &[],
             ));

@@ -15,7 +15,7 @@ use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::cluster_service_server::ClusterService;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Request, Response, Status};
 
 use crate::cluster::clock::unix_ms;
@@ -49,7 +49,7 @@ impl ClusterService for Cluster {
         &self,
         _: Request<pb::GetHealthRequest>,
     ) -> Result<Response<pb::GetHealthResponse>, Status> {
-        Err(status(Code::Unimplemented, "UNSUPPORTED", "only gateways serve this call", &[]))
+        Err(status(Code::Unimplemented, Reason::Unsupported, "only gateways serve this call", &[]))
     }
 
     /// Answered by every member, also without a majority: the records are signed and numbered.

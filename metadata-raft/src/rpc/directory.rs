@@ -22,7 +22,7 @@ use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::directory_service_server::DirectoryService;
 use coffer_proto::{MESSAGE_BYTES_MAX, TICKET_BYTES_MAX, v1 as pb};
 use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Act, Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
 
@@ -140,7 +140,7 @@ impl DirectoryService for Directory {
         let message = request.into_inner();
         let below = inode(&message.inode)?;
         if message.bytes == 0 || message.bytes > TICKET_BYTES_MAX {
-            return Err(invalid("TICKET_BYTES", "a ticket must cover 1 byte to 1 GiB"));
+            return Err(invalid(Reason::TicketBytes, "a ticket must cover 1 byte to 1 GiB"));
         }
         // What the ticket is for ends in a commit, which is judged by log time.
         let ticked = self.proposer.tick().await;
@@ -236,7 +236,9 @@ impl Directory {
                 return Ok(pb::SubmitResponse { outcomes, revision, ..Default::default() });
             }
             Ok(Reply::Refused(rejection)) => bundle_refused(&rejection),
-            Ok(Reply::System) => status(Code::Internal, "REPLY", "unexpected reply type", &[]),
+            Ok(Reply::System) => {
+                status(Code::Internal, Reason::Reply, "unexpected reply type", &[])
+            }
             Err(error) => self.context.propose_refused(error),
         };
         note.acts(acts::grouped(acts));
@@ -323,5 +325,5 @@ fn bundle_refused(rejection: &BundleRejection) -> Status {
         | BundleRejection::VaultChanged => Code::FailedPrecondition,
     };
     let facts = [("rejection", hex::encode(encode(rejection)))];
-    status(code, "BUNDLE_REJECTED", &rejection.to_string(), &facts)
+    status(code, Reason::BundleRejected, &rejection.to_string(), &facts)
 }

@@ -6,7 +6,7 @@
 //! signed, and no process asks more often than [`ASK_EVERY`].
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_metadata_core::state::{CORE_VERSION_REPLACEMENT, FORMER_LAYOUTS_MAX};
@@ -23,9 +23,10 @@ use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::{reason_of, status, status_with_retry};
+use coffer_service::grpc::status::{Reason, known_reason, status, status_with_retry};
 use coffer_service::observe::audit::note;
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -73,13 +74,13 @@ pub(crate) struct Asked {
 impl Asked {
     pub(crate) fn new(descriptor: &[u8], key: &[u8], signature: &[u8]) -> Result<Self, Status> {
         if descriptor.len() > DESCRIPTOR_BYTES_MAX {
-            return Err(invalid("DESCRIPTOR_TOO_LARGE", "the descriptor is too large"));
+            return Err(invalid(Reason::DescriptorTooLarge, "the descriptor is too large"));
         }
         let key = <[u8; 32]>::try_from(key);
         let signature = <[u8; 64]>::try_from(signature);
         let (Ok(key), Ok(signature)) = (key, signature) else {
             return Err(invalid(
-                "SIGNATURE_INVALID",
+                Reason::SignatureInvalid,
                 "a key must be 32 bytes and a signature 64 bytes",
             ));
         };
@@ -89,7 +90,7 @@ impl Asked {
 
     fn decode(&self) -> Result<Descriptor, Status> {
         decode("descriptor", &self.descriptor)
-            .map_err(|error| invalid("MALFORMED", &error.to_string()))
+            .map_err(|error| invalid(Reason::Malformed, &error.to_string()))
     }
 }
 
@@ -122,7 +123,7 @@ impl Vouching {
             policy_of(&former)?;
             if !former.has_token_signed(&cluster, &asked.descriptor, &[asked.token]) {
                 let text = "the join token does not match the cluster's replacement policy";
-                return Err(status(Code::PermissionDenied, "WRONG_TOKEN", text, &[]));
+                return Err(status(Code::PermissionDenied, Reason::WrongToken, text, &[]));
             }
             if former.number.checked_add(1) != Some(next.number)
                 || next.former != Some(former.hash())
@@ -131,7 +132,7 @@ impl Vouching {
             }
             let replaced = next
                 .replaces_in(&former)
-                .map_err(|why| status(Code::PermissionDenied, "NOT_A_REPLACEMENT", why, &[]))?;
+                .map_err(|why| status(Code::PermissionDenied, Reason::NotAReplacement, why, &[]))?;
             check_new(&view, &next, &replaced)?;
             check_understood(&view)?;
             if let Replaced::Node { lost, .. } = replaced {
@@ -195,7 +196,7 @@ impl JoinService for Join {
     ) -> Result<Response<pb::AnnounceResponse>, Status> {
         let asker = self.asker(&request, Call::Announce)?;
         let announced = Announced::of(request.get_ref())
-            .ok_or_else(|| invalid("MALFORMED", "invalid server description"))?;
+            .ok_or_else(|| invalid(Reason::Malformed, "invalid server description"))?;
         if let Asker::Newcomer(peer) = &asker
             && !announced.is_of(peer)
         {
@@ -295,13 +296,13 @@ impl Join {
             return Ok(Asker::Member);
         }
         let now = Instant::now();
-        let mut askers = self.askers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut askers = self.askers.lock();
         askers.retain(|_, asked| now.saturating_duration_since(*asked) < ASK_EVERY);
         let asked = (peer.clone(), call);
         if askers.len() >= ASKERS_MAX || askers.contains_key(&asked) {
             let text = "too many join requests; try again shortly";
             let retry = ASK_EVERY;
-            return Err(status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], retry));
+            return Err(status_with_retry(Code::ResourceExhausted, Reason::Busy, text, &[], retry));
         }
         askers.insert(asked, now);
         Ok(Asker::Newcomer(peer.clone()))
@@ -360,7 +361,7 @@ impl Join {
                     }
                 }
                 // Somebody who heard from the lost one says more than somebody who is not there.
-                Ok(Err(status)) if reason_of(&status).is_some_and(|it| it.code == "NOT_SILENT") => {
+                Ok(Err(status)) if known_reason(&status) == Some(Reason::NotSilent) => {
                     let details = status.details().to_vec().into();
                     refusal = Status::with_details(status.code(), status.message(), details);
                 }
@@ -376,7 +377,7 @@ fn policy_of(descriptor: &Descriptor) -> Result<&ReplacementPolicy, Status> {
     descriptor.replacement.as_ref().ok_or_else(|| {
         let text = "automatic replacement is disabled; an administrator must add this server, or enable it with `coffer \
             cluster auto-replace`";
-        status(Code::FailedPrecondition, "NO_POLICY", text, &[])
+        status(Code::FailedPrecondition, Reason::NoPolicy, text, &[])
     })
 }
 
@@ -422,7 +423,7 @@ fn check_new(view: &View, next: &Descriptor, replaced: &Replaced) -> Result<(), 
         }
     }
     let text = "this volume was removed from the cluster and holds no data that the cluster needs; start with an empty volume";
-    Err(status(Code::PermissionDenied, "DISMISSED", text, &[]))
+    Err(status(Code::PermissionDenied, Reason::Dismissed, text, &[]))
 }
 
 fn check_understood(view: &View) -> Result<(), Status> {
@@ -430,7 +431,7 @@ fn check_understood(view: &View) -> Result<(), Status> {
         return Ok(());
     }
     let text = "some members do not support automatic replacement yet; upgrade them";
-    Err(status_with_retry(Code::FailedPrecondition, "CORE_VERSION", text, &[], RETRY_MAX))
+    Err(status_with_retry(Code::FailedPrecondition, Reason::CoreVersion, text, &[], RETRY_MAX))
 }
 
 fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
@@ -439,7 +440,7 @@ fn check_layouts(view: &View, lost: NodeId) -> Result<(), Status> {
         return Ok(());
     }
     let text = "too many layout changes are still in progress";
-    Err(status_with_retry(Code::FailedPrecondition, "LAYOUTS_PENDING", text, &[], RETRY_MAX))
+    Err(status_with_retry(Code::FailedPrecondition, Reason::LayoutsPending, text, &[], RETRY_MAX))
 }
 
 /// The member whose place it is, by id or address.
@@ -489,7 +490,7 @@ fn find_node(
         (Some(node), None) => Ok(node.to_string()),
         (Some(_), Some(_)) => {
             let text = "several storage nodes in this zone are unreachable; set `replaces` to the one to replace";
-            Err(status(Code::FailedPrecondition, "AMBIGUOUS_SEAT", text, &[]))
+            Err(status(Code::FailedPrecondition, Reason::AmbiguousSeat, text, &[]))
         }
         (None, _) => match in_zone.iter().map(|node| silent(*node)).max() {
             Some(longest) => Err(not_silent(longest, policy.silent_ms_min)),
@@ -518,11 +519,11 @@ fn is_named(descriptor: &Descriptor, peer: &ProcessId) -> bool {
 
 fn not_yours() -> Status {
     let text = "a server can request to join only for itself, with its own certificate";
-    status(Code::PermissionDenied, "NOT_YOURS", text, &[])
+    status(Code::PermissionDenied, Reason::NotYours, text, &[])
 }
 
 fn no_such_seat(text: &str) -> Status {
-    status(Code::NotFound, "NO_SUCH_SEAT", text, &[])
+    status(Code::NotFound, Reason::NoSuchSeat, text, &[])
 }
 
 fn not_silent(silent: Duration, wanted_ms: u64) -> Status {
@@ -536,15 +537,15 @@ fn not_silent(silent: Duration, wanted_ms: u64) -> Status {
     let facts =
         [("silent_ms", silent.as_millis().to_string()), ("left_ms", left.as_millis().to_string())];
     let retry = left.min(RETRY_MAX);
-    status_with_retry(Code::FailedPrecondition, "NOT_SILENT", &text, &facts, retry)
+    status_with_retry(Code::FailedPrecondition, Reason::NotSilent, &text, &facts, retry)
 }
 
 fn changed() -> Status {
     let text = "the descriptor changed concurrently; check the current state and sign again";
-    status_with_retry(Code::Aborted, "NOT_NEXT", text, &[], CHANGED_RETRY)
+    status_with_retry(Code::Aborted, Reason::NotNext, text, &[], CHANGED_RETRY)
 }
 
 fn no_majority() -> Status {
     let text = "too few members approved the replacement";
-    status_with_retry(Code::Unavailable, "NO_QUORUM", text, &[], Duration::from_secs(1))
+    status_with_retry(Code::Unavailable, Reason::NoQuorum, text, &[], Duration::from_secs(1))
 }

@@ -8,7 +8,7 @@ pub(crate) mod throttle;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_login::{Attempt, CredentialId, Opaque, has_credential};
@@ -24,9 +24,10 @@ use coffer_proto::v1::login_service_server::LoginService;
 use coffer_proto::{MESSAGE_BYTES_MAX, v1 as pb};
 use coffer_service::grpc::caller::caller_of;
 use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use coffer_service::observe::audit::{AuditLog, Decision, Event, Note, Subject, note_of};
 use coffer_service::observe::metrics::{IntCounter, Metrics, MetricsError};
+use parking_lot::Mutex;
 use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status};
@@ -118,7 +119,7 @@ impl LoginService for Login {
             // With the key that all passwords once shared, the former ones could be tried again.
             false if has_credential => {
                 let text = "this client is too old to change the password; upgrade Coffer";
-                return Err(status(Code::FailedPrecondition, "CLIENT_TOO_OLD", text, &[]));
+                return Err(status(Code::FailedPrecondition, Reason::ClientTooOld, text, &[]));
             }
             false => None,
         };
@@ -151,7 +152,8 @@ impl LoginService for Login {
             let user = query::login_user(view, &name).map_err(store_failed)?;
             let text = "there is no such user";
             note_user(&note, &name, user.as_ref());
-            let user = user.ok_or_else(|| status(Code::NotFound, "USER_UNKNOWN", text, &[]))?;
+            let user =
+                user.ok_or_else(|| status(Code::NotFound, Reason::UserUnknown, text, &[]))?;
             let proof = query::op_proof(view, user.at).map_err(store_failed)?;
             Ok(pb::GetKeyringResponse {
                 user_proof: encode(&proof).into(),
@@ -172,7 +174,7 @@ impl LoginService for Login {
         }
         let bytes = <[u8; 32]>::try_from(request.get_ref().certificate_hash.as_ref());
         let text = "a certificate hash must be 32 bytes";
-        let hash = Hash::from_bytes(bytes.map_err(|_| invalid("HASH_INVALID", text))?);
+        let hash = Hash::from_bytes(bytes.map_err(|_| invalid(Reason::HashInvalid, text))?);
         let note = note_of(&request);
         let confirmed =
             self.reads.view().await.map_err(|error| self.context.read_refused(error))?;
@@ -183,7 +185,7 @@ impl LoginService for Login {
             let found = query::sealed_session(view, &session).map_err(store_failed)?;
             let text = "no encrypted keys are stored for this session; log in again";
             let found =
-                found.ok_or_else(|| status(Code::NotFound, "SESSION_UNKNOWN", text, &[]))?;
+                found.ok_or_else(|| status(Code::NotFound, Reason::SessionUnknown, text, &[]))?;
             if let Some(revoked) = query::revoked_session(view, &session).map_err(store_failed)? {
                 note_revoked(&note, revoked.principal);
             }
@@ -257,7 +259,7 @@ impl LoginService for Login {
         let proven = opaque.finish(&name, attempt, &message);
         let Some((record, _)) = record.filter(|_| proven.is_ok()) else {
             let text = "wrong user name or password";
-            return Err(status(Code::Unauthenticated, "WRONG_PASSWORD", text, &[]));
+            return Err(status(Code::Unauthenticated, Reason::WrongPassword, text, &[]));
         };
         self.guesses.forgive(&name, from);
         self.counters.finished.inc();
@@ -338,21 +340,22 @@ fn note_user(note: &Note, name: &UserName, user: Option<&LoginUser>) {
 }
 
 fn user_name(text: &str) -> Result<UserName, Status> {
-    text.parse().map_err(|error: coffer_model::name::NameError| invalid("NAME", &error.to_string()))
+    text.parse()
+        .map_err(|error: coffer_model::name::NameError| invalid(Reason::Name, &error.to_string()))
 }
 
 fn no_randomness() -> Status {
-    status(Code::Internal, "NO_RANDOMNESS", "cannot get random bytes from the system", &[])
+    status(Code::Internal, Reason::NoRandomness, "cannot get random bytes from the system", &[])
 }
 
 fn malformed() -> Status {
-    invalid("LOGIN_MESSAGE", "invalid login protocol message")
+    invalid(Reason::LoginMessage, "invalid login protocol message")
 }
 
 /// The attempt is not known here (any more): the login has to begin again.
 fn attempt_gone() -> Status {
     let text = "the login timed out or its server changed; log in again";
-    status(Code::FailedPrecondition, "LOGIN_EXPIRED", text, &[])
+    status(Code::FailedPrecondition, Reason::LoginExpired, text, &[])
 }
 
 /// What names an attempt: the member that began it, little-endian, and a random number.
@@ -399,7 +402,7 @@ impl Attempts {
         if attempts.len() >= ATTEMPTS_MAX {
             let text = "too many logins are in progress; try again shortly";
             let retry = Duration::from_secs(5);
-            return Err(status_with_retry(Code::ResourceExhausted, "BUSY", text, &[], retry));
+            return Err(status_with_retry(Code::ResourceExhausted, Reason::Busy, text, &[], retry));
         }
         attempts.insert(number, (begun, now));
         Ok(number)
@@ -420,8 +423,8 @@ impl Attempts {
         self.lock().extract_if(is_old).map(|(_, (begun, _))| begun).collect()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<[u8; 16], (Begun, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, HashMap<[u8; 16], (Begun, Instant)>> {
+        self.0.lock()
     }
 }
 

@@ -12,7 +12,7 @@ use coffer_model::session::CertificateHash;
 use coffer_model::share::{RELEASE_CHUNKS_MAX, Release};
 use coffer_model::signing::{Domain, PublicKey, Signer};
 use coffer_proto::internal as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use tonic::{Code, Status};
 
 use crate::cluster::group::Group;
@@ -28,7 +28,7 @@ const SESSIONS_MAX: usize = coffer_proto::SESSIONS_PER_FEED;
 /// The layouts by which nodes hold chunks.
 pub(crate) fn layouts(view: &View) -> Result<Layouts, Status> {
     query::layouts(view).map_err(store_failed)?.ok_or_else(|| {
-        status(Code::Unavailable, "NO_CLUSTER", "the cluster is not bootstrapped yet", &[])
+        status(Code::Unavailable, Reason::NoCluster, "the cluster is not bootstrapped yet", &[])
     })
 }
 
@@ -65,7 +65,10 @@ pub(crate) fn look_up(
         let certificate: Result<[u8; 32], _> = session.certificate.as_ref().try_into();
         let key: Result<[u8; 32], _> = session.key.as_ref().try_into();
         let (Ok(certificate), Ok(key)) = (certificate, key) else {
-            return Err(invalid("MALFORMED", "a certificate hash and a key must be 32 bytes each"));
+            return Err(invalid(
+                Reason::Malformed,
+                "a certificate hash and a key must be 32 bytes each",
+            ));
         };
         let certificate = CertificateHash::from_hash(Hash::from_bytes(certificate));
         let open = query::session(view, &certificate, &PublicKey::from_bytes(key));
@@ -112,12 +115,15 @@ pub(crate) fn release(
     message: &pb::ReleaseChunksRequest,
 ) -> Result<pb::ReleaseChunksResponse, Status> {
     if message.chunk_ids.len() > RELEASE_CHUNKS_MAX {
-        return Err(invalid("TOO_MANY_CHUNKS", "at most 4096 chunks are allowed per call"));
+        return Err(invalid(Reason::TooManyChunks, "at most 4096 chunks are allowed per call"));
     }
     let asked = message.chunk_ids.iter().map(|id| ChunkId::try_from(id.as_ref()));
     let asked: Vec<ChunkId> = asked.collect::<Result<_, _>>().map_err(|_| chunk_invalid())?;
     if !asked.windows(2).all(|pair| pair[0] < pair[1]) {
-        return Err(invalid("CHUNK_ID_INVALID", "chunk IDs must be unique and in ascending order"));
+        return Err(invalid(
+            Reason::ChunkIdInvalid,
+            "chunk IDs must be unique and in ascending order",
+        ));
     }
     // What another log has named is not for this one to release, nor for a member that is behind.
     let chunks = match &message.mark {
@@ -145,5 +151,5 @@ fn row(row: &ChunkRow) -> pb::FeedRow {
 }
 
 fn chunk_invalid() -> Status {
-    invalid("CHUNK_ID_INVALID", "a chunk ID must be 32 bytes")
+    invalid(Reason::ChunkIdInvalid, "a chunk ID must be 32 bytes")
 }

@@ -6,13 +6,14 @@
 mod serve;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_model::hash::Hash;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::session::CertificateHash;
 use coffer_proto::FILES_PER_PEER;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{broadcast, watch};
 
 pub(crate) use self::serve::PeerCalls;
@@ -144,16 +145,12 @@ pub(crate) struct Watching {
 
 impl Drop for Watching {
     fn drop(&mut self) {
-        let mut watchers = lock(&self.presence.watchers);
+        let mut watchers = self.presence.watchers.lock();
         if let Some(count) = watchers.get_mut(&self.user) {
             *count = count.saturating_sub(1);
         }
         watchers.retain(|_, count| *count > 0);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Default for Presence {
@@ -172,7 +169,7 @@ impl Default for Presence {
 impl Presence {
     /// What the leader of this term knows: nothing of what another has heard, and of nobody who is silent.
     fn state(&self, at: Moment) -> MutexGuard<'_, State> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.term != at.term {
             *state = State { term: at.term, began: Some(at.now), ..State::default() };
             self.changed();
@@ -289,7 +286,7 @@ impl Presence {
 
     /// Whether somebody may have others told of one more message now.
     pub(crate) fn may_tell(&self, from: PrincipalId, now: Instant) -> bool {
-        let mut senders = lock(&self.senders);
+        let mut senders = self.senders.lock();
         senders.retain(|_, (since, _)| now.saturating_duration_since(*since) < MESSAGES_TOLD_IN);
         let (_, count) = senders.entry(from).or_insert((now, 0));
         *count += 1;
@@ -304,7 +301,7 @@ impl Presence {
 
     /// Notes one more stream of a user; none where that has too many.
     pub(crate) fn watching(self: &Arc<Self>, user: PrincipalId) -> Option<Watching> {
-        let mut watchers = lock(&self.watchers);
+        let mut watchers = self.watchers.lock();
         let count = watchers.entry(user).or_default();
         if *count >= WATCHERS_PER_USER {
             return None;

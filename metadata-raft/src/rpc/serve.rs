@@ -23,7 +23,7 @@ use coffer_proto::v1::login_service_server::LoginServiceServer;
 use coffer_proto::{MESSAGE_BYTES_MAX, internal as pb};
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{AuditLog, Event, Objects, Subject, note};
 use coffer_service::process::health::Health;
 use tonic::service::Routes;
@@ -166,11 +166,11 @@ fn client(channel: Channel) -> MemberServiceClient<Channel> {
 }
 
 fn denied(text: &str) -> Status {
-    status(Code::PermissionDenied, "NOT_YOURS", text, &[])
+    status(Code::PermissionDenied, Reason::NotYours, text, &[])
 }
 
 fn malformed(error: coffer_model::encoding::Malformed) -> Status {
-    invalid("MALFORMED", &error.to_string())
+    invalid(Reason::Malformed, &error.to_string())
 }
 
 #[tonic::async_trait]
@@ -217,7 +217,7 @@ impl MemberService for Internal {
     ) -> Result<Response<pb::InstallSnapshotResponse>, Status> {
         self.context.member(&request)?;
         let text = "snapshots must be streamed; use SnapshotService";
-        Err(status(Code::Unimplemented, "NO_SNAPSHOTS", text, &[]))
+        Err(status(Code::Unimplemented, Reason::NoSnapshots, text, &[]))
     }
 
     async fn read_clock(
@@ -289,7 +289,7 @@ impl MemberService for Internal {
         let news = news.map_err(|Stale(newest)| {
             let text = "a newer report from this storage node exists";
             let facts = [("number", newest.to_string())];
-            status(Code::FailedPrecondition, "STALE_REPORT", text, &facts)
+            status(Code::FailedPrecondition, Reason::StaleReport, text, &facts)
         })?;
         self.write_lost(&message.lost_chunk_ids).await;
         if message.surplus_chunks > 0 {
@@ -349,7 +349,7 @@ impl MemberService for Internal {
                 return Ok(Response::new(pb::ProveShareResponse {}));
             }
             let text = "the proof is not for the current layout or a previous one; compare again";
-            Err(status(Code::FailedPrecondition, "PROOF_REFUSED", text, &[]))
+            Err(status(Code::FailedPrecondition, Reason::ProofRefused, text, &[]))
         })
         .await
     }
@@ -509,13 +509,13 @@ impl Internal {
         message: &pb::ReportNodeRequest,
     ) -> Result<(NodeReport, Signature), Status> {
         if message.report.len() > REPORT_BYTES_MAX {
-            return Err(invalid("REPORT", "the report is too large"));
+            return Err(invalid(Reason::Report, "the report is too large"));
         }
         let report: NodeReport = decode("node report", &message.report).map_err(malformed)?;
         speaks_for(caller, report.node)?;
         let signature: [u8; 64] = message.signature[..]
             .try_into()
-            .map_err(|_| invalid("REPORT", "a signature must be 64 bytes"))?;
+            .map_err(|_| invalid(Reason::Report, "a signature must be 64 bytes"))?;
         let signature = Signature::from_bytes(signature);
         let group = &self.context.group;
         let signed = group.descriptor().node_key(report.node).is_some_and(|key| {
@@ -530,8 +530,8 @@ impl Internal {
     /// The node that a call is about, which has to be the caller.
     fn asks_for_itself<M>(&self, request: &Request<M>, node: &[u8]) -> Result<NodeId, Status> {
         let caller = self.context.process(request)?;
-        let node =
-            NodeId::try_from(node).map_err(|_| invalid("NODE", "a node ID must be 16 bytes"))?;
+        let node = NodeId::try_from(node)
+            .map_err(|_| invalid(Reason::Node, "a node ID must be 16 bytes"))?;
         speaks_for(caller, node)?;
         Ok(node)
     }
@@ -545,7 +545,7 @@ impl Internal {
         signature: &[u8],
     ) -> Result<Signature, Status> {
         let signature = <[u8; 64]>::try_from(signature)
-            .map_err(|_| invalid("SIGNATURE_INVALID", "a signature must be 64 bytes"))?;
+            .map_err(|_| invalid(Reason::SignatureInvalid, "a signature must be 64 bytes"))?;
         let signature = Signature::from_bytes(signature);
         let group = &self.context.group;
         let good = group

@@ -10,11 +10,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coffer_model::id::MemberId;
 use coffer_proto::internal::StateStatus;
 use coffer_service::files::{PRIVATE_FILE, sync_directory, write_atomically};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::store_dir;
@@ -82,21 +82,21 @@ impl Integrity {
         is_first_of_lone_voter: bool,
         install: impl FnOnce() -> T,
     ) -> io::Result<T> {
-        let mut installs = lock(&self.installs);
+        let mut installs = self.installs.lock();
         *installs += 1;
         if !(self.began_alone && is_first_of_lone_voter) {
             let mark = self.dir.join(UNCHECKED_FILE);
             write_atomically(&mark, sender.to_string().as_bytes(), PRIVATE_FILE)?;
-            lock(&self.known).unchecked = Some((sender, Instant::now()));
+            self.known.lock().unchecked = Some((sender, Instant::now()));
         }
         Ok(install())
     }
 
     /// Identifies the state for [`Self::note_comparison`], and notices [`trust_state`]. Blocks.
     pub(crate) fn begin_comparison(&self) -> u64 {
-        let installs = lock(&self.installs);
+        let installs = self.installs.lock();
         if !self.dir.join(UNCHECKED_FILE).exists() {
-            lock(&self.known).unchecked = None;
+            self.known.lock().unchecked = None;
         }
         *installs
     }
@@ -108,7 +108,7 @@ impl Integrity {
         differs_from: BTreeSet<MemberId>,
         now_ms: u64,
     ) -> io::Result<()> {
-        let installs = lock(&self.installs);
+        let installs = self.installs.lock();
         if *installs != began {
             return Ok(());
         }
@@ -116,20 +116,20 @@ impl Integrity {
             remove_mark(&self.dir)?;
             let compared = self.dir.join(COMPARED_FILE);
             write_atomically(&compared, now_ms.to_string().as_bytes(), PRIVATE_FILE)?;
-            let mut known = lock(&self.known);
+            let mut known = self.known.lock();
             (known.unchecked, known.compared_ms) = (None, now_ms);
         }
-        lock(&self.known).differs_from = differs_from;
+        self.known.lock().differs_from = differs_from;
         Ok(())
     }
 
     /// The sender of the snapshot, while this member is unchecked.
     pub(crate) fn unchecked_from(&self) -> Option<MemberId> {
-        lock(&self.known).unchecked.map(|(sender, _)| sender)
+        self.known.lock().unchecked.map(|(sender, _)| sender)
     }
 
     pub(crate) fn status(&self) -> StateStatus {
-        let known = lock(&self.known);
+        let known = self.known.lock();
         StateStatus {
             unchecked_seconds: known.unchecked.map(|(_, since)| since.elapsed().as_secs()),
             differs_from: known.differs_from.iter().map(|member| member.as_u64()).collect(),
@@ -139,14 +139,10 @@ impl Integrity {
 
     /// Keeps what another member of the descriptor says about its state.
     pub(crate) fn note_status_of(&self, member: MemberId, status: StateStatus) {
-        lock(&self.known).of_others.insert(member, status);
+        self.known.lock().of_others.insert(member, status);
     }
 
     pub(crate) fn status_of(&self, member: MemberId) -> StateStatus {
-        lock(&self.known).of_others.get(&member).cloned().unwrap_or_default()
+        self.known.lock().of_others.get(&member).cloned().unwrap_or_default()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,10 +10,11 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{AnyError, LogState, OptionalSend, RaftLogReader, StorageIOError};
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 #[cfg(test)]
@@ -118,7 +119,7 @@ impl LogStore {
 
     /// Up to where entries are to be removed, if there are too many.
     pub(crate) fn cut(&self, applied: u64, sent: Option<u64>, policy: &LogPolicy) -> Option<u64> {
-        self.sizes().cut(applied, sent, policy)
+        self.sizes.lock().cut(applied, sent, policy)
     }
 
     /// What [`Self::bytes`] reads, for who must not keep the log open.
@@ -128,32 +129,18 @@ impl LogStore {
 
     /// How many bytes there are in the log.
     pub(crate) fn bytes(sizes: &Mutex<LogSizes>) -> u64 {
-        sizes.lock().unwrap_or_else(PoisonError::into_inner).bytes()
-    }
-
-    fn sizes(&self) -> MutexGuard<'_, LogSizes> {
-        // They are estimates at worst.
-        self.sizes.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, Recent> {
-        // Nothing in there panics half way.
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn committed(&self) -> MutexGuard<'_, Option<LogId>> {
-        self.committed.lock().unwrap_or_else(PoisonError::into_inner)
+        sizes.lock().bytes()
     }
 
     /// Removes entries from the beginning of the log, whatever of them is applied.
     pub(crate) async fn remove_upto(&self, log_id: LogId) -> Result<(), StorageError> {
-        self.recent().purge(log_id.index);
+        self.recent.lock().purge(log_id.index);
         self.write(Sync::Now, move |store, batch| {
             store.put_meta(batch, Meta::Purged, &encode_log_id(Some(&log_id)));
             store.remove_entries(batch, 0, log_id.index.saturating_add(1));
         })
         .await?;
-        self.sizes().purged(log_id.index);
+        self.sizes.lock().purged(log_id.index);
         let store = Arc::clone(&self.store);
         blocking(move || store.give_back_entries(log_id.index).map_err(write_error)).await
     }
@@ -164,7 +151,7 @@ impl LogStore {
         to: u64,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        let recent = self.recent().read(from, to, bytes_max);
+        let recent = self.recent.lock().read(from, to, bytes_max);
         if let Some(entries) = recent {
             return Ok(entries);
         }
@@ -286,12 +273,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
         // Only a hint that saves waiting for a leader after a restart, so it need not be synced, nor
         // cost a write of its own.
-        *self.committed() = committed;
+        *self.committed.lock() = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let saved = *self.committed();
+        let saved = *self.committed.lock();
         if saved.is_some() {
             return Ok(saved);
         }
@@ -313,14 +300,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
         let sizes = Arc::clone(&self.sizes);
-        let committed = *self.committed();
+        let committed = *self.committed.lock();
         let sync = Sync::Now;
         #[cfg(test)]
         let sync = if flawed(Flaw::AcknowledgesTooEarly) { Sync::Later } else { sync };
         // The entries are durable once the write is synced; only then the callback says so.
         let written = self
             .write(sync, move |store, batch| {
-                let mut sizes = sizes.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut sizes = sizes.lock();
                 if committed.is_some() {
                     store.put_meta(batch, Meta::Committed, &encode_log_id(committed.as_ref()));
                 }
@@ -335,7 +322,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             .await;
         match written {
             Ok(entries) => {
-                self.recent().append(entries);
+                self.recent.lock().append(entries);
                 callback.log_io_completed(Ok(()));
                 Ok(())
             }
@@ -356,12 +343,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.store.poison().set_damaged(reason.clone());
             return Err(write_error(StoreError::Damaged(reason)));
         }
-        self.recent().truncate(log_id.index);
+        self.recent.lock().truncate(log_id.index);
         self.write(Sync::Now, move |store, batch| {
             store.remove_entries(batch, log_id.index, u64::MAX);
         })
         .await?;
-        self.sizes().truncated(log_id.index);
+        self.sizes.lock().truncated(log_id.index);
         Ok(())
     }
 

@@ -8,7 +8,7 @@
 #![allow(clippy::result_large_err)]
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::thread;
 
 use coffer_metadata_core::{Command, CoreError, Overlay, Prepared, Reply, apply};
@@ -19,6 +19,7 @@ use coffer_model::hash::Hash;
 use coffer_model::id::{ClusterId, MemberId};
 use openraft::storage::RaftStateMachine;
 use openraft::{AnyError, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use parking_lot::Mutex;
 use rocksdb::WriteBatch;
 
 #[cfg(test)]
@@ -87,9 +88,9 @@ impl PreparedCache {
         Some(prepared)
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, CacheState> {
+    fn lock(&self) -> parking_lot::MutexGuard<'_, CacheState> {
         // Losing entries is harmless, so a panic elsewhere does not matter.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -140,7 +141,7 @@ impl CurrentSnapshot {
             last_membership: membership.unwrap_or_default(),
             snapshot_id: last_log_id.map_or_else(String::new, |id| id.to_string()),
         };
-        let mut current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.0.lock();
         if current.as_ref().is_none_or(|current| current.meta.last_log_id <= last_log_id) {
             *current = Some(Current { meta, view: Arc::new(view) });
         }
@@ -149,7 +150,7 @@ impl CurrentSnapshot {
     }
 
     fn get(&self) -> Option<Snapshot> {
-        let current = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.0.lock();
         let current = current.as_ref()?;
         let snapshot = Box::new(SnapshotData::Own(Arc::clone(&current.view)));
         Some(Snapshot { meta: current.meta.clone(), snapshot })

@@ -2,10 +2,11 @@
 //! Every member keeps one per Raft entry, and no view falls inside an entry.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_metadata_core::{TableError, query};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::storage::store::{Store, View};
@@ -30,9 +31,9 @@ impl Recent {
     /// Keeps the current state. Only the state machine calls this, between entries.
     pub(crate) fn keep(&self, store: &Arc<Store>) -> Result<(), TableError> {
         let revision = query::revision(&**store)?;
-        if self.lock().back().is_none_or(|last| last.revision < revision) {
+        if self.0.lock().back().is_none_or(|last| last.revision < revision) {
             let kept = Kept { revision, since: Instant::now(), view: Arc::new(View::of(store)) };
-            self.lock().push_back(kept);
+            self.0.lock().push_back(kept);
             self.sweep();
         }
         Ok(())
@@ -40,7 +41,7 @@ impl Recent {
 
     /// Drops the views that were superseded too long ago.
     pub(crate) fn sweep(&self) {
-        let mut views = self.lock();
+        let mut views = self.0.lock();
         let expired = views.partition_point(|it| it.since.elapsed() > KEPT_FOR).saturating_sub(1);
         let count = expired.max(views.len().saturating_sub(VIEWS_MAX));
         let dropped: Vec<Kept> = views.drain(..count).collect();
@@ -51,28 +52,24 @@ impl Recent {
 
     /// Drops all views, which would keep the tables that a snapshot has replaced.
     pub(crate) fn clear(&self) {
-        self.lock().clear();
+        self.0.lock().clear();
     }
 
     /// The latest revision that was kept.
     pub(crate) fn latest(&self) -> u64 {
-        self.lock().back().map_or(0, |last| last.revision)
+        self.0.lock().back().map_or(0, |last| last.revision)
     }
 
     pub(crate) fn at(&self, revision: u64) -> Option<Arc<View>> {
-        let views = self.lock();
+        let views = self.0.lock();
         let at = views.binary_search_by_key(&revision, |it| it.revision).ok()?;
         Some(Arc::clone(&views[at].view))
     }
 
     /// For at least this long, the log has been longer than `revision`.
     pub(crate) fn superseded_for(&self, revision: u64) -> Duration {
-        let views = self.lock();
+        let views = self.0.lock();
         let next = views.get(views.partition_point(|it| it.revision <= revision));
         next.map_or(Duration::ZERO, |next| next.since.elapsed())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Kept>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,12 +1,13 @@
 //! Hashes all tables as of one revision, slowly, for comparison with other members. See `docs/formats/raft-store.md`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coffer_metadata_core::Table;
 use coffer_model::encoding::encode;
 use coffer_model::hash::Hash;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -47,7 +48,7 @@ impl StateHashes {
         revision: u64,
         view: impl FnOnce() -> Option<Arc<View>>,
     ) -> Option<Hashing> {
-        let mut jobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut jobs = self.0.lock();
         jobs.retain(|_, job| !job.task.is_finished());
         if let Some(job) = jobs.get(&revision) {
             return Some(job.hash.get().copied().map_or(Hashing::Running, Hashing::Done));
@@ -67,7 +68,7 @@ impl StateHashes {
 
     /// Stops all hashing, and releases its views.
     pub(crate) fn clear(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.0.lock().clear();
     }
 }
 

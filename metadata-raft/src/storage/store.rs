@@ -28,7 +28,7 @@ mod tree;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use coffer_metadata_core::state::{CORE_VERSION_MAX, meta as core_meta};
@@ -37,6 +37,7 @@ use coffer_metadata_core::{Table, TableError, Tables};
 use coffer_model::encoding::{Malformed, decode, encode};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_service::observe::metrics::Histogram;
+use parking_lot::RwLock;
 use rocksdb::{
     BottommostLevelCompaction, BoundColumnFamily, Cache, ColumnFamilyDescriptor, CompactOptions,
     DBWithThreadMode, Direction, FlushOptions, IteratorMode, MultiThreaded, ReadOptions,
@@ -152,7 +153,7 @@ pub(crate) struct Store {
     pub(crate) outdated: OnceLock<String>,
     /// Makes the next writes fail, for tests: before anything is written, or after.
     #[cfg(test)]
-    pub(crate) fault: std::sync::Mutex<Option<WriteFault>>,
+    pub(crate) fault: parking_lot::Mutex<Option<WriteFault>>,
 }
 
 /// The column families of one generation of the tables.
@@ -274,7 +275,7 @@ impl Store {
             poison: Poison::default(),
             outdated: OnceLock::new(),
             #[cfg(test)]
-            fault: std::sync::Mutex::new(None),
+            fault: parking_lot::Mutex::new(None),
         };
         store.claim(path, cluster, member)?;
         let generation = store.meta(Meta::Generation, decode_generation)?.unwrap_or(0);
@@ -289,7 +290,7 @@ impl Store {
             }
         }
         store.create_columns(&columns)?;
-        *store.columns.write().unwrap_or_else(PoisonError::into_inner) = columns;
+        *store.columns.write() = columns;
         let applied = store.meta(Meta::Applied, decode_log_id)?.flatten();
         store.applied.send_replace(applied.map(|id| id.index));
         Ok(Arc::new(store))
@@ -406,7 +407,7 @@ impl Store {
     /// Says whether it came to something: not where there is no room for what is written anew.
     pub(crate) fn collect_garbage(&self) -> Result<bool, StoreError> {
         let mut is_in_vain = false;
-        let names = self.columns.read().unwrap_or_else(PoisonError::into_inner).names.clone();
+        let names = self.columns.read().names.clone();
         for name in names.iter().filter(|name| has_large_values(name)) {
             let Some(column) = self.db.cf_handle(name) else { continue };
             let bytes = |property: &str| {
@@ -547,7 +548,7 @@ impl Store {
     /// for the next snapshot, as it takes RocksDB long to make and to remove one.
     pub(crate) fn drop_other_rows(&self) -> Result<(), StoreError> {
         // Held, so that what is dropped does not come into force meanwhile.
-        let columns = self.columns.read().unwrap_or_else(PoisonError::into_inner);
+        let columns = self.columns.read();
         for name in columns.next().names {
             if self.has_rows(&name)? {
                 self.drop_column(&name)?;
@@ -581,7 +582,7 @@ impl Store {
     }
 
     fn next_columns(&self) -> Columns {
-        self.columns.read().unwrap_or_else(PoisonError::into_inner).next()
+        self.columns.read().next()
     }
 
     /// Writes a batch, all or nothing. With [`Sync::Now`] it and everything written before it is
@@ -613,7 +614,7 @@ impl Store {
 
     /// How many bytes the store has on the disk, but for its write-ahead log.
     pub(crate) fn bytes(&self) -> u64 {
-        let names = self.columns.read().unwrap_or_else(PoisonError::into_inner).names.clone();
+        let names = self.columns.read().names.clone();
         let columns = names.iter().map(String::as_str).chain([LOG, META]);
         let bytes = columns.filter_map(|name| {
             let column = self.db.cf_handle(name)?;
@@ -653,7 +654,7 @@ impl Store {
     /// Runs a write and poisons the store if it fails.
     fn guarded(&self, write: impl FnOnce() -> Result<(), Failure>) -> Result<(), StoreError> {
         #[cfg(test)]
-        let written = match *self.fault.lock().unwrap_or_else(std::sync::PoisonError::into_inner) {
+        let written = match *self.fault.lock() {
             Some(WriteFault::NotDone) => Err(Failure::of_disk("no space left on the device")),
             Some(WriteFault::DoneButReported) => {
                 write().and_then(|()| Err(Failure::of_disk("input/output error")))
@@ -694,7 +695,7 @@ impl Store {
     }
 
     fn column(&self, table: Table) -> Column<'_> {
-        let columns = self.columns.read().unwrap_or_else(PoisonError::into_inner);
+        let columns = self.columns.read();
         self.family(columns.name(table))
     }
 }
@@ -755,7 +756,7 @@ impl Staging {
         store.put_meta(&mut batch, Meta::Purged, &encode_log_id(Some(last)));
         store.remove_entries(&mut batch, 0, last.index.saturating_add(1));
         {
-            let mut columns = store.columns.write().unwrap_or_else(PoisonError::into_inner);
+            let mut columns = store.columns.write();
             if next.names.iter().any(|name| store.db.cf_handle(name).is_none()) {
                 let reason = "it was removed before it came into force".to_owned();
                 return Err(StoreError::Read { what: "the received state", reason });
@@ -838,7 +839,7 @@ struct Pinned<'a> {
 
 impl<'a> Pinned<'a> {
     fn of(store: &'a Store) -> Self {
-        let columns = store.columns.read().unwrap_or_else(PoisonError::into_inner);
+        let columns = store.columns.read();
         Self {
             // Within the lock, so that moment and generation go together.
             snapshot: store.db.snapshot(),

@@ -6,10 +6,11 @@
 //! snapshot. The kept log of bundles is a table of the state and loses nothing by this.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::id::MemberId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -200,7 +201,7 @@ impl Sent {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Sending>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

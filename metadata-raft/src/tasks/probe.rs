@@ -10,7 +10,7 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
-use coffer_service::grpc::status::{cause_of, reason_of, status};
+use coffer_service::grpc::status::{Reason, cause_of, reason_of, status};
 use coffer_service::process::status::ProcessWatch;
 use futures_util::future::join_all;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
@@ -170,7 +170,7 @@ impl Greeter {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => status,
         };
-        let reason = reason_of(&refused).filter(|reason| reason.code == "NOT_IN_DESCRIPTOR");
+        let reason = reason_of(&refused).filter(|reason| reason.code == Reason::NotInDescriptor);
         let known = reason.and_then(|reason| reason.metadata.get("number")?.parse().ok());
         let Some(known) = known else { return Err(refused) };
         let view = self.reads.local();
@@ -243,11 +243,11 @@ impl Greeter {
             Some(true) => Ok(()),
             Some(false) => {
                 let text = "the logs of the two metadata members have diverged: one volume was restored from an old copy";
-                Err(status(Code::Unavailable, "OTHER_LOG", text, &[]))
+                Err(status(Code::Unavailable, Reason::OtherLog, text, &[]))
             }
             None => {
                 let text = "this metadata member has not compared its log with the caller's yet";
-                Err(status(Code::Unavailable, "NOT_COMPARED", text, &[]))
+                Err(status(Code::Unavailable, Reason::NotCompared, text, &[]))
             }
         }
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use coffer_model::id::MemberId;
 use coffer_proto::internal::{self as pb, MemberStage};
 use coffer_service::grpc::call::contained;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -147,6 +147,6 @@ impl Candidacy {
             return Ok(());
         }
         let text = "this metadata member has a new store that may lack committed entries, and does not vote yet";
-        Err(status(Code::Unavailable, "CATCHING_UP", text, &[]))
+        Err(status(Code::Unavailable, Reason::CatchingUp, text, &[]))
     }
 }

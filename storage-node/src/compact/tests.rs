@@ -11,13 +11,14 @@ use bytes::Bytes;
 use coffer_model::chunk::{SealedChunk, ShardKey};
 use coffer_model::id::ChunkId;
 use coffer_simulation::copy_dir;
+use fastrand::Rng;
 use tempfile::TempDir;
 
 use super::*;
 use crate::clock::{HOLD_MS, LogClock};
 use crate::disk::{Disk, Folder};
 use crate::kit::{Opened, START, chunk, ids, open, wait};
-use crate::store::platter::{Dice, Fault, Platter};
+use crate::store::platter::{Fault, Platter};
 
 const HOUR: u64 = HOLD_MS;
 const SMALL: u64 = 16 << 10;
@@ -336,11 +337,11 @@ fn nothing_acknowledged_is_lost_wherever_compaction_stops() {
 }
 
 fn simulate(seed: u64) -> u64 {
-    let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut dice = Rng::with_seed(seed);
     let bench = Bench::new();
     let (index, older) = (bench.index(), bench.dir.path().join("older"));
     let pool: Vec<_> =
-        (0..40).map(|at| chunk(at, usize::try_from(dice.below(3000) + 1).unwrap())).collect();
+        (0..40).map(|at| chunk(at, usize::try_from(dice.u64(..3000) + 1).unwrap())).collect();
     let mut acknowledged: BTreeMap<ChunkId, LogTime> = BTreeMap::new();
     let (mut now, mut given_back) = (START, 0);
     for _ in 0..10 {
@@ -356,13 +357,13 @@ fn simulate(seed: u64) -> u64 {
             Fault::Full,
             Fault::Files,
         ];
-        let fault = faults[usize::try_from(dice.below(faults.len() as u64)).unwrap()];
-        bench.platter.fail_later(dice.below(60), fault);
+        let fault = faults[usize::try_from(dice.u64(..faults.len() as u64)).unwrap()];
+        bench.platter.fail_later(dice.u64(..60), fault);
         for _ in 0..8 {
-            now = now.plus_ms(dice.below(HOUR));
-            let one_in = 2 + dice.below(4);
-            let some: Vec<_> = pool.iter().filter(|_| dice.below(one_in) == 0).cloned().collect();
-            let receipts = match dice.below(4) {
+            now = now.plus_ms(dice.u64(..HOUR));
+            let one_in = 2 + dice.u64(..4);
+            let some: Vec<_> = pool.iter().filter(|_| dice.u64(..one_in) == 0).cloned().collect();
+            let receipts = match dice.u64(..4) {
                 0 => opened.extend(&ids(&some), now).map(|it| it.into_iter().flatten().collect()),
                 1 => {
                     // Whether or not it is told, it may be gone.
@@ -383,7 +384,7 @@ fn simulate(seed: u64) -> u64 {
         bench.platter.fail(None);
         check(&opened, &pool, &acknowledged);
         opened.close();
-        if dice.below(2) == 0 {
+        if dice.u64(..2) == 0 {
             bench.platter.lose_power(&mut dice);
         }
         lose_index(&mut dice, &index, &older);
@@ -392,8 +393,8 @@ fn simulate(seed: u64) -> u64 {
 }
 
 /// The index is as it was, or an older one, or gone.
-fn lose_index(dice: &mut Dice, index: &Path, older: &Path) {
-    match dice.below(4) {
+fn lose_index(dice: &mut Rng, index: &Path, older: &Path) {
+    match dice.u64(..4) {
         0 => {
             // No crash brings back one from before; and what was forgotten by then is here again, and
             // promised again, where that one has read already.

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 
 use super::*;
 use crate::kit::{START, chunk, ids, open};
-use crate::store::platter::{Dice, Platter};
+use crate::store::platter::Platter;
+use fastrand::Rng;
 
 fn id(number: u8) -> ChunkId {
     ChunkId::from_bytes([number; 32])
@@ -89,12 +90,12 @@ fn what_is_lacking_is_remembered_up_to_a_bound() {
 #[test]
 fn comparing_finds_all_that_is_missing_surplus_or_needed_no_more() {
     for seed in 1..=40_u64 {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut dice = Rng::with_seed(seed);
         let index = tempfile::tempdir().unwrap();
         let opened = open(Platter::default(), index.path(), 1 << 20);
         let pool: Vec<_> = (0..40).map(|name| chunk(name, 20)).collect();
         let mut some = |one_in: u64| -> Vec<_> {
-            pool.iter().filter(|_| dice.below(one_in) == 0).cloned().collect()
+            pool.iter().filter(|_| dice.u64(..one_in) == 0).cloned().collect()
         };
         let (held, rows, was_missing, was_surplus) = (some(2), some(2), some(4), some(4));
         opened.put(&held, START).unwrap();
@@ -108,7 +109,7 @@ fn comparing_finds_all_that_is_missing_surplus_or_needed_no_more() {
         let mut lacking = Vec::new();
         loop {
             let from = all.partition_point(|row| after.is_some_and(|after| *row <= after));
-            let to = all.len().min(from + usize::try_from(dice.below(12)).unwrap() + 1);
+            let to = all.len().min(from + usize::try_from(dice.u64(..12)).unwrap() + 1);
             let end = (to < all.len()).then(|| all[to - 1]);
             let page = page(all[from..to].to_vec(), end, 7, 1);
             lacking.extend(compare(&opened.store, after, &page, Rest::Unneeded).unwrap());

@@ -2,7 +2,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
 use coffer_join::volume::init_node;
@@ -28,11 +27,12 @@ use coffer_proto::{internal as wire, v1 as pb};
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
 use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::server::calling_process;
-use coffer_service::grpc::status::{reason_of, status};
+use coffer_service::grpc::status::{Reason, reason_of, status};
 use coffer_service::process::health::is_ready;
 use coffer_service::tls::TlsFiles;
 use coffer_service::tls::ca::OneBoxCa;
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
 use tokio::task::JoinHandle as Task;
 use tonic::metadata::MetadataValue;
@@ -124,15 +124,15 @@ impl World {
 
 impl Members {
     fn world(&self) -> MutexGuard<'_, World> {
-        self.world.lock().unwrap()
+        self.world.lock()
     }
 
     fn feed(&self) -> MutexGuard<'_, Vec<ChunkId>> {
-        self.feed.lock().unwrap()
+        self.feed.lock()
     }
 
     fn followed_to(&self, node: &NodeId) -> u64 {
-        self.positions.lock().unwrap().get(node).copied().unwrap_or(0)
+        self.positions.lock().get(node).copied().unwrap_or(0)
     }
 
     /// The chunks a node should hold, with their positions.
@@ -181,23 +181,33 @@ impl MemberService for MemberServer {
         assert_eq!((caller.role(), caller.id()), (ROLE, report.node.as_bytes()));
         let world = self.0.world();
         if world.disowned.contains(&report.node) {
-            return Err(status(Code::PermissionDenied, "NOT_IN_DESCRIPTOR", "who are you?", &[]));
+            return Err(status(
+                Code::PermissionDenied,
+                Reason::NotInDescriptor,
+                "who are you?",
+                &[],
+            ));
         }
         if let Some(key) = world.descriptor.node_key(report.node) {
             let signature = Signature::from_bytes(message.signature[..].try_into().unwrap());
             let cluster = &self.0.cluster;
             key.verify(Domain::NodeReport, cluster, &message.report, &signature).unwrap();
         }
-        let newest = self.0.numbers.lock().unwrap().get(&report.node).copied().unwrap_or(0);
+        let newest = self.0.numbers.lock().get(&report.node).copied().unwrap_or(0);
         if report.number < newest {
             let facts = [("number", newest.to_string())];
-            return Err(status(Code::FailedPrecondition, "STALE_REPORT", "an old one", &facts));
+            return Err(status(
+                Code::FailedPrecondition,
+                Reason::StaleReport,
+                "an old one",
+                &facts,
+            ));
         }
-        self.0.numbers.lock().unwrap().insert(report.node, report.number);
+        self.0.numbers.lock().insert(report.node, report.number);
         let known = usize::try_from(message.descriptor_number).unwrap();
         let other_log = message.mark.as_ref().is_some_and(|mark| world.is_other(mark));
-        self.0.addresses.lock().unwrap().insert(report.node, report.address);
-        self.0.reports.lock().unwrap().insert(report.node, message);
+        self.0.addresses.lock().insert(report.node, report.address);
+        self.0.reports.lock().insert(report.node, message);
         let address = |(id, address): (&NodeId, &String)| wire::NodeAddress {
             node_id: Bytes::copy_from_slice(id.as_bytes()),
             address: address.clone(),
@@ -210,7 +220,7 @@ impl MemberService for MemberServer {
             log_time_ms: world.time.unix_ms(),
             layout: layouts.next().unwrap(),
             former_layouts: layouts.collect(),
-            nodes: self.0.addresses.lock().unwrap().iter().map(address).collect(),
+            nodes: self.0.addresses.lock().iter().map(address).collect(),
             // One at a time.
             descriptors: world.next_descriptors.iter().skip(known).take(1).cloned().collect(),
             mark: world.mark(),
@@ -224,10 +234,10 @@ impl MemberService for MemberServer {
     ) -> Result<Response<wire::ReadFeedResponse>, Status> {
         let request = request.into_inner();
         let node = NodeId::try_from(request.node_id.as_ref()).unwrap();
-        self.0.followed.lock().unwrap().insert(node);
+        self.0.followed.lock().insert(node);
         // Who asks for sessions only wants no rows.
         if request.after < u64::MAX {
-            self.0.positions.lock().unwrap().insert(node, request.after);
+            self.0.positions.lock().insert(node, request.after);
         }
         let world = self.0.world();
         let rows = self.0.rows(node, &world);
@@ -294,7 +304,12 @@ impl MemberService for MemberServer {
         let signature = Signature::from_bytes(request.signature[..].try_into().unwrap());
         key.verify(Domain::ShareProof, &self.0.cluster, &request.proof, &signature).unwrap();
         if !world.layouts[0].holders_all().contains(&proof.node) {
-            return Err(status(Code::FailedPrecondition, "PROOF_REFUSED", "compare again", &[]));
+            return Err(status(
+                Code::FailedPrecondition,
+                Reason::ProofRefused,
+                "compare again",
+                &[],
+            ));
         }
         world.proofs.push(proof);
         Ok(Response::new(wire::ProveShareResponse {}))
@@ -304,7 +319,7 @@ impl MemberService for MemberServer {
         &self,
         request: Request<wire::GreetRequest>,
     ) -> Result<Response<wire::GreetResponse>, Status> {
-        self.0.greeted.lock().unwrap().extend(calling_process(&request).map(|peer| *peer.id()));
+        self.0.greeted.lock().extend(calling_process(&request).map(|peer| *peer.id()));
         Ok(Response::new(wire::GreetResponse::default()))
     }
 
@@ -418,7 +433,7 @@ impl SiblingService for Liar {
         request: Request<wire::PullChunksRequest>,
     ) -> Result<Response<wire::PullChunksResponse>, Status> {
         let asked = request.into_inner().chunk_ids;
-        let mut seen = self.0.lock().unwrap();
+        let mut seen = self.0.lock();
         seen.extend(asked.iter().map(|id| ChunkId::try_from(id.as_ref()).unwrap()));
         // More answers than questions, too.
         let chunks = vec![Bytes::from_static(b"something else"); asked.len() + 1];
@@ -573,17 +588,17 @@ impl Cluster {
         }
         let client_address = config.clients.as_ref().map(|port| port.advertise.clone());
         let node = open(config).unwrap();
-        self.members.followed.lock().unwrap().remove(&self.nodes[at]);
+        self.members.followed.lock().remove(&self.nodes[at]);
         let shutdown = Shutdown::new();
         let stop = shutdown.clone();
         let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
         let client_address = client_address.unwrap_or_default();
         let running = Running { address, client_address, shutdown, task };
         self.until(|| {
-            let known = self.members.addresses.lock().unwrap().get(&self.nodes[at]).cloned();
+            let known = self.members.addresses.lock().get(&self.nodes[at]).cloned();
             // It has reported, and taken up what it was told.
             known.as_ref() == Some(&running.address)
-                && self.members.followed.lock().unwrap().contains(&self.nodes[at])
+                && self.members.followed.lock().contains(&self.nodes[at])
         })
         .await;
         running
@@ -616,13 +631,13 @@ impl Cluster {
     }
 
     fn report_of(&self, at: usize) -> wire::ReportNodeRequest {
-        let reports = self.members.reports.lock().unwrap();
+        let reports = self.members.reports.lock();
         reports.get(&self.nodes[at]).cloned().unwrap_or_default()
     }
 
     /// What node `at` said last: chunks that are here, and that are missing.
     fn reported(&self, at: usize) -> (u64, u64) {
-        let reports = self.members.reports.lock().unwrap();
+        let reports = self.members.reports.lock();
         reports.get(&self.nodes[at]).map_or((0, 0), |it| (it.chunks, it.missing_chunks))
     }
 
@@ -750,13 +765,13 @@ async fn what_one_sibling_has_is_found_whatever_the_other_says() {
     let address = listener.local_addr().unwrap().to_string();
     let routes = Routes::new(SiblingServiceServer::new(liar.clone()));
     cluster.serve(listener, routes, &cluster.peer(1));
-    cluster.members.addresses.lock().unwrap().insert(cluster.nodes[1], address);
+    cluster.members.addresses.lock().insert(cluster.nodes[1], address);
     cluster.members.feed().extend(ids(&chunks));
 
     let node = cluster.start(2).await;
     cluster.until(|| cluster.reported(2) == (20, 0)).await;
     assert_eq!(cluster.get(&node, &chunks).await, bytes(&chunks));
-    assert!(!liar.0.lock().unwrap().is_empty(), "it was asked as well");
+    assert!(!liar.0.lock().is_empty(), "it was asked as well");
     node.stop().await;
     honest.stop().await;
 }
@@ -798,7 +813,7 @@ async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
     assert_eq!(cluster.get(&node, &chunks).await, expected);
     // It knows that after a restart, and scrubs nothing.
     node.stop().await;
-    cluster.members.reports.lock().unwrap().clear();
+    cluster.members.reports.lock().clear();
     let node = cluster.start(0).await;
     cluster.until(|| cluster.reported(0) == (20, 3)).await;
     assert_eq!(cluster.get(&node, &chunks).await, expected);
@@ -816,9 +831,9 @@ async fn what_rots_is_found_by_scrubbing_and_fetched_again() {
 async fn a_node_whose_clock_was_ahead_is_heard() {
     let cluster = Cluster::new().await;
     let ahead = now_unix_ms() + 3_600_000;
-    cluster.members.numbers.lock().unwrap().insert(cluster.nodes[0], ahead);
+    cluster.members.numbers.lock().insert(cluster.nodes[0], ahead);
     let node = cluster.start(0).await;
-    cluster.until(|| cluster.members.reports.lock().unwrap().contains_key(&cluster.nodes[0])).await;
+    cluster.until(|| cluster.members.reports.lock().contains_key(&cluster.nodes[0])).await;
     node.stop().await;
 }
 
@@ -862,7 +877,7 @@ async fn scrubbing_is_seen_in_the_metrics() {
     let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
     let node = Running { address, client_address: String::new(), shutdown, task };
     // From then on it knows log time, without which it takes nothing.
-    cluster.until(|| cluster.members.followed.lock().unwrap().contains(&cluster.nodes[0])).await;
+    cluster.until(|| cluster.members.followed.lock().contains(&cluster.nodes[0])).await;
     cluster.put(&node, 0, &chunks).await;
     damage(&cluster, 0, &chunks[..2]);
     cluster.until(|| has("coffer_storage_quarantined_chunks 2")).await;
@@ -885,7 +900,7 @@ async fn a_node_without_capacity_fetches_only_what_it_had() {
     cluster.put(&sibling, 1, &chunks).await;
     cluster.members.feed().extend(ids(&chunks));
     let fault = || {
-        let reports = cluster.members.reports.lock().unwrap();
+        let reports = cluster.members.reports.lock();
         reports.get(&cluster.nodes[0]).map(|it| it.fault.clone()).unwrap_or_default()
     };
     cluster.until(|| cluster.reported(0) == (9, 3)).await;
@@ -915,7 +930,7 @@ async fn a_node_greets_the_members() {
     let node = cluster.start(0).await;
     let id = *cluster.nodes[0].as_bytes();
     for _ in 0..2 {
-        cluster.until(|| cluster.members.greeted.lock().unwrap().remove(&id)).await;
+        cluster.until(|| cluster.members.greeted.lock().remove(&id)).await;
     }
     node.stop().await;
 }
@@ -1042,7 +1057,7 @@ async fn descriptors_are_followed_and_known_after_a_restart() {
     cluster.until(|| cluster.report_of(0).descriptor_number == 2).await;
     assert_eq!(reason_of(&pull(&node).await.unwrap_err()).unwrap().code, "NOT_A_SIBLING");
     node.stop().await;
-    cluster.members.reports.lock().unwrap().clear();
+    cluster.members.reports.lock().clear();
     let node = cluster.start(0).await;
     // It asks for none that it has.
     cluster.until(|| cluster.report_of(0).descriptor_number == 2).await;
@@ -1300,7 +1315,7 @@ async fn the_room_of_what_was_forgotten_is_given_back() {
     let task = tokio::spawn(async move { node.serve(listeners, &stop).await });
     let node = Running { address, client_address: String::new(), shutdown, task };
     // From then on it knows log time, without which it takes nothing.
-    cluster.until(|| cluster.members.followed.lock().unwrap().contains(&cluster.nodes[0])).await;
+    cluster.until(|| cluster.members.followed.lock().contains(&cluster.nodes[0])).await;
     for chunk in &chunks {
         cluster.put(&node, 0, std::slice::from_ref(chunk)).await;
     }

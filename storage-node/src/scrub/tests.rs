@@ -4,12 +4,13 @@
 use bytes::Bytes;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::id::ChunkId;
+use fastrand::Rng;
 use tempfile::TempDir;
 
 use super::*;
 use crate::kit::{START, chunk, open};
 use crate::record::{RECORD_HEADER_BYTES, SEGMENT_HEADER_BYTES};
-use crate::store::platter::{Dice, Platter};
+use crate::store::platter::Platter;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 const MIB: u64 = 1 << 20;
@@ -55,13 +56,13 @@ fn a_shard_waits_for_its_time_and_for_the_reads_before_it() {
 #[test]
 fn a_pass_is_never_faster_than_it_may_be() {
     for seed in 1..=50_u64 {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut dice = Rng::with_seed(seed);
         let pace = Pace {
-            pass: Duration::from_secs(dice.below(5000)),
-            bytes_per_second: 1 + dice.below(2 * MIB),
+            pass: Duration::from_secs(dice.u64(..5000)),
+            bytes_per_second: 1 + dice.u64(..2 * MIB),
         };
         let mut ids: Vec<u32> =
-            (0..200).map(|_| u32::try_from(dice.below(1 << 32)).unwrap()).collect();
+            (0..200).map(|_| u32::try_from(dice.u64(..1 << 32)).unwrap()).collect();
         ids.sort_unstable();
         let (mut now, mut last, mut read, mut total) = (Duration::ZERO, Duration::ZERO, 0, 0);
         for id in ids {
@@ -72,9 +73,9 @@ fn a_pass_is_never_faster_than_it_may_be() {
             let seconds = now.as_secs_f64() + 1e-3;
             let allowed = seconds * pace.bytes_per_second as f64;
             assert!(total as f64 <= allowed, "seed {seed}: {total} bytes in {now:?}");
-            (last, read) = (now, dice.below(MIB));
+            (last, read) = (now, dice.u64(..MIB));
             total += read;
-            now += Duration::from_millis(dice.below(200));
+            now += Duration::from_millis(dice.u64(..200));
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
@@ -29,6 +29,8 @@ use coffer_service::tls::identity::ProcessIdentity;
 use coffer_service::tls::process_id::ProcessId;
 use coffer_service::tls::{ClientAuth, LiveTls, TlsFiles};
 use coffer_simulation::{Host, Net, copy_dir, work_dir};
+use fastrand::Rng;
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -50,7 +52,7 @@ use crate::members::Members;
 use crate::revocations::Revocations;
 use crate::run::ROLE;
 use crate::serve::{Served, Service};
-use crate::store::platter::{Dice, Fault, Platter};
+use crate::store::platter::{Fault, Platter};
 use crate::store::{Owner, Sizes, Store};
 
 /// Nodes there are, whether a layout names them or not.
@@ -111,7 +113,7 @@ impl Files {
 
     /// Waits until all stores are closed: a process that ends while RocksDB is at work is aborted.
     pub(super) fn close_stores(&self) {
-        for writer in std::mem::take(&mut *self.writers.lock().unwrap()) {
+        for writer in std::mem::take(&mut *self.writers.lock()) {
             writer.join().unwrap();
         }
     }
@@ -261,7 +263,7 @@ impl Nodes {
         let history = Arc::new(History::open(&index).map_err(|error| failed(&error))?);
         let opened = Store::open(node.platter.clone(), index, owner, sizes);
         let (store, writer) = opened.map_err(|error| failed(&error))?;
-        self.files.writers.lock().unwrap().push(writer);
+        self.files.writers.lock().push(writer);
         let folder = self.dir.path().join(format!("descriptors-{number}"));
         let first = self.files.descriptor.clone();
         let cluster = Cluster::open(self.files.cluster, first, folder);
@@ -361,7 +363,7 @@ impl Nodes {
         }
         node.index = index;
         if power_fails {
-            node.platter.lose_power(&mut Dice(dice));
+            node.platter.lose_power(&mut Rng::with_seed(dice));
         }
         for task in tasks {
             task.abort();
@@ -385,7 +387,7 @@ impl Nodes {
         if is_poisoned {
             self.poisoned += 1;
             self.crash(number, false);
-            self.nodes[number].platter.lose_power(&mut Dice(1));
+            self.nodes[number].platter.lose_power(&mut Rng::with_seed(1));
         }
         self.start(number).await
     }

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::mem;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use coffer_model::time::LogTime;
 use coffer_proto::internal as wire;
 use coffer_proto::internal::member_service_server::MemberService;
 use coffer_service::tls::process_id::ProcessId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -125,7 +126,7 @@ impl World {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap()
+        self.state.lock()
     }
 
     /// Puts a command into the log.

@@ -5,7 +5,9 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::disk::{Disk, Shortage};
 
@@ -36,30 +38,26 @@ impl<S> Segments<S> {
         Self { state: Mutex::new(state), open_max }
     }
 
-    fn state(&self) -> MutexGuard<'_, State<S>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A segment is there from now on.
     pub(super) fn add(&self, number: u64, length: u64) {
-        self.state().lengths.insert(number, length);
+        self.state.lock().lengths.insert(number, length);
     }
 
     /// It was removed.
     pub(super) fn remove(&self, number: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.lengths.remove(&number);
         state.open.remove(&number);
     }
 
     /// The numbers of all segments, ascending.
     pub(super) fn numbers(&self) -> Vec<u64> {
-        self.state().lengths.keys().copied().collect()
+        self.state.lock().lengths.keys().copied().collect()
     }
 
     /// What all segments take up together.
     pub(super) fn bytes(&self) -> u64 {
-        self.state().lengths.values().sum()
+        self.state.lock().lengths.values().sum()
     }
 
     /// The segment, open; none if it is not there.
@@ -69,7 +67,7 @@ impl<S> Segments<S> {
         number: u64,
     ) -> io::Result<Option<Arc<S>>> {
         {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             if !state.lengths.contains_key(&number) {
                 return Ok(None);
             }
@@ -96,14 +94,14 @@ impl<S> Segments<S> {
 
     /// Closes all that nobody reads.
     pub(super) fn close_all(&self) {
-        let open = std::mem::take(&mut self.state().open);
+        let open = std::mem::take(&mut self.state.lock().open);
         // Not under the lock: a file that was removed is given back by the last one who closes it.
         drop(open);
     }
 
     /// Keeps a segment open, if it is still there, in the place of the one that was not asked for the longest.
     fn keep(&self, number: u64, segment: Arc<S>) -> Arc<S> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.lengths.contains_key(&number) {
             return segment;
         }

@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use coffer_model::receipt::{Flush, Receipt};
+use fastrand::Rng;
 use tempfile::TempDir;
 
 use super::recover::{ASIDE_PER_START_MAX, LOOK_BYTES};
@@ -21,7 +22,7 @@ use crate::history::Mark;
 use crate::index::IndexBatch;
 use crate::kit::{CLUSTER, Key, NODE, Opened, START, checked, chunk, ids, open, open_as, wait};
 use crate::record::{RECORD_HEADER_BYTES, segment_header};
-use platter::{Dice, Fault, Platter};
+use platter::{Fault, Platter};
 
 const HOUR: u64 = HOLD_MS;
 /// Small segments, so that a few chunks fill several.
@@ -297,7 +298,7 @@ fn a_failed_write_or_sync_poisons_the_store() {
         opened.assert_has(&kept);
         opened.close();
 
-        platter.lose_power(&mut Dice(7));
+        platter.lose_power(&mut Rng::with_seed(7));
         let opened = open(platter.clone(), index.path(), SMALL);
         assert_eq!(opened.store.fault(), None);
         opened.assert_has(&kept);

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
 
 use bytes::Bytes;
 use coffer_model::chunk::{SealedChunk, ShardKey};
@@ -224,7 +224,7 @@ impl<D: Disk> Writer<D> {
             Err(why) => {
                 let why: Arc<str> = why.into();
                 tracing::error!(%why, "the disk failed; rejecting all writes until restart");
-                let mut poison = self.shared.poison.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut poison = self.shared.poison.lock();
                 *poison = Some(Arc::clone(&why));
                 drop(poison);
                 for job in jobs {
@@ -306,7 +306,7 @@ impl<D: Disk> Writer<D> {
         index.write(&IndexBatch { forgotten, totals: Some(totals), ..IndexBatch::default() })?;
         drop(unchanged);
         self.totals = totals;
-        *self.shared.totals.lock().unwrap_or_else(PoisonError::into_inner) = totals;
+        *self.shared.totals.lock() = totals;
         index.sync()?;
         Ok(count)
     }
@@ -348,7 +348,7 @@ impl<D: Disk> Writer<D> {
             self.write_index(pending, quarantines, totals)?;
         }
         self.totals = totals;
-        *self.shared.totals.lock().unwrap_or_else(PoisonError::into_inner) = totals;
+        *self.shared.totals.lock() = totals;
         // Not earlier: what a segment got last is indexed only now.
         self.show_end();
         Ok(self.sign(taken))

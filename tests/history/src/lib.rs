@@ -14,34 +14,30 @@ use std::fmt;
 
 pub mod entries;
 
-/// Numbers that a seed repeats: SplitMix64 (Steele, Lea, Flood 2014).
+/// A seeded random number generator.
 #[derive(Clone, Debug)]
-pub struct Numbers(u64);
+pub struct Numbers(fastrand::Rng);
 
 impl Numbers {
     /// The numbers of a seed.
     pub const fn of(seed: u64) -> Self {
-        Self(seed)
+        Self(fastrand::Rng::with_seed(seed))
     }
 
     /// The next number.
-    pub const fn next_number(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
+    pub fn next_number(&mut self) -> u64 {
+        self.0.u64(..)
     }
 
     /// The next number, brought below `bound`, which is not 0.
-    pub const fn below(&mut self, bound: u64) -> u64 {
-        self.next_number() % bound
+    pub fn below(&mut self, bound: u64) -> u64 {
+        self.0.u64(..bound)
     }
 
     /// The numbers of a seed of their own, for a part that draws by itself.
     #[must_use]
-    pub const fn split(&mut self) -> Self {
-        Self(self.next_number())
+    pub fn split(&mut self) -> Self {
+        Self(self.0.fork())
     }
 }
 

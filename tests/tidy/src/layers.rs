@@ -24,7 +24,7 @@ const LAYERS: &[Layered] = &[
         "config threads cluster storage raft audit context tasks rpc recovery member lib",
         Some(("MemberContext", "context")),
     ),
-    ("crates/service/src", "cache config files tcp tls observe grpc process lib", None),
+    ("crates/service/src", "cache clock config files tcp tls observe grpc process lib", None),
 ];
 
 fn identifier(text: &str) -> &str {

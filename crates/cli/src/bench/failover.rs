@@ -2,12 +2,13 @@
 //! clients work. What counts is the longest time in which any client got nothing done.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
 use coffer_client::{PutOptions, Session};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
@@ -98,12 +99,12 @@ struct Log {
 }
 
 impl Log {
-    fn told(&self) -> std::sync::MutexGuard<'_, Told> {
-        self.told.lock().unwrap_or_else(PoisonError::into_inner)
+    fn told(&self) -> parking_lot::MutexGuard<'_, Told> {
+        self.told.lock()
     }
 
-    fn waiting(&self) -> std::sync::MutexGuard<'_, Vec<Instant>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn waiting(&self) -> parking_lot::MutexGuard<'_, Vec<Instant>> {
+        self.waiting.lock()
     }
 
     fn answered(&self, client: usize) {

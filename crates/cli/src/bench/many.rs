@@ -4,12 +4,13 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use coffer_client::{PutOptions, Session};
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -188,7 +189,7 @@ impl Work {
             let began = Instant::now();
             self.session.put_bytes(&content, &file, &PutOptions::standard()).await?;
             let took = began.elapsed().as_secs_f64() * 1000.0;
-            self.latencies_ms.lock().unwrap_or_else(PoisonError::into_inner).push(took);
+            self.latencies_ms.lock().push(took);
             self.made.fetch_add(1, Ordering::Relaxed);
         }
         Ok(())
@@ -200,7 +201,7 @@ impl Work {
 
     /// How long each took since this was asked last.
     fn latencies_ms(&self) -> Vec<f64> {
-        std::mem::take(&mut *self.latencies_ms.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.latencies_ms.lock())
     }
 }
 

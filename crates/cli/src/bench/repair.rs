@@ -3,13 +3,14 @@
 //! the clients wait meanwhile.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use coffer_client::{PutOptions, Session, Silent};
 use coffer_proto::v1::NodeStatus;
+use parking_lot::Mutex;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use tokio::time::{interval, sleep};
@@ -69,7 +70,7 @@ struct Foreground {
 
 impl Foreground {
     fn take(&self) -> Vec<f64> {
-        std::mem::take(&mut *self.latencies.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.latencies.lock())
     }
 
     async fn work(&self, session: &Session, client: u32) -> Result<()> {
@@ -89,7 +90,7 @@ impl Foreground {
                 self.failed.fetch_add(1, Ordering::Relaxed);
             }
             let took = began.elapsed().as_secs_f64() * 1000.0;
-            self.latencies.lock().unwrap_or_else(PoisonError::into_inner).push(took);
+            self.latencies.lock().push(took);
             number += 1;
         }
         Ok(())

@@ -2,13 +2,14 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
 use coffer_client::{GetOptions, PutOptions, PutTreeOptions, Session, Silent, SyncOptions};
 use coffer_model::name::RemotePath;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use super::cpu::{self, Processes};
@@ -369,14 +370,14 @@ where
                 operation(number).await?;
                 of_this.push(milliseconds(began.elapsed()));
             }
-            latencies.lock().unwrap_or_else(PoisonError::into_inner).extend(of_this);
+            latencies.lock().extend(of_this);
             Ok::<_, anyhow::Error>(())
         });
     }
     while let Some(ended) = workers.join_next().await {
         ended.context("a worker task failed")??;
     }
-    let latencies = std::mem::take(&mut *latencies.lock().unwrap_or_else(PoisonError::into_inner));
+    let latencies = std::mem::take(&mut *latencies.lock());
     Ok(latencies)
 }
 

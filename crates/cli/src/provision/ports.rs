@@ -20,7 +20,6 @@ pub(crate) fn reserve(wanted: SocketAddr) -> Result<TcpListener> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

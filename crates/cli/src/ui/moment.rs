@@ -134,7 +134,6 @@ fn timestamp(typed: &str, now: &Zoned) -> Option<Timestamp> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

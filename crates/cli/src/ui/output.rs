@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::io::{self, BufRead as _, Read as _, Write as _};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, UNIX_EPOCH};
 
 use coffer_client::{
@@ -18,6 +17,7 @@ use coffer_model::recovery::RETENTION_SUSPENDED_MS;
 use coffer_model::text;
 use coffer_model::time::utc_text;
 pub(crate) use coffer_service::config::units::size_text;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use crate::ui::exit;
@@ -64,11 +64,11 @@ pub(crate) fn is_for_programs() -> bool {
 static SUSPICIONS: Mutex<BTreeSet<Suspicion>> = Mutex::new(BTreeSet::new());
 
 pub(crate) fn note_suspicion(error: &ClientError) {
-    SUSPICIONS.lock().unwrap_or_else(PoisonError::into_inner).extend(Suspicion::of(error));
+    SUSPICIONS.lock().extend(Suspicion::of(error));
 }
 
 pub(crate) fn take_suspicions() -> BTreeSet<Suspicion> {
-    std::mem::take(&mut SUSPICIONS.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut SUSPICIONS.lock())
 }
 
 /// Prints a warning about verification.

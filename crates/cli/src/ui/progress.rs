@@ -3,11 +3,11 @@
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_client::{ClientError, Note, Progress as Listener, Session};
 use indicatif::{ProgressBar, ProgressStyle};
+use parking_lot::Mutex;
 
 use crate::ui::output;
 
@@ -120,7 +120,7 @@ impl Progress {
                 ));
             }
             View::Lines(last) => {
-                let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut last = last.lock();
                 if last.elapsed() >= LINE_EVERY {
                     *last = Instant::now();
                     self.line(files_done, bytes_done);

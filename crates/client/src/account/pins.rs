@@ -63,7 +63,6 @@ fn joined(kept: &[Pin], mut pins: Vec<Pin>, own: &UserName) -> Vec<Pin> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
 use coffer_model::signing::Signer;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::reason_of;
+use coffer_service::grpc::status::{Reason, known_reason};
 use tonic::Status;
 
 use crate::admin::Administration;
@@ -60,7 +60,7 @@ impl Session {
         let connection = self.connection();
         match connection
             .transport
-            .watch_file(&connection.login().credentials, request)
+            .watch_file(Some(&connection.login().credentials), request)
             .await
             .map_err(rejected)
         {
@@ -78,7 +78,7 @@ impl Administration {
     #[boxed]
     pub async fn findings(
         &self,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
         request: pb::ListFindingsRequest,
     ) -> Result<pb::ListFindingsResponse, ClientError> {
         let administrator = self.sign_alert(administrator, AlertAction::ListFindings);
@@ -90,7 +90,7 @@ impl Administration {
     #[boxed]
     pub async fn expect_finding(
         &self,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
         id: &str,
         until_ms: u64,
         any_network: bool,
@@ -99,18 +99,20 @@ impl Administration {
         let administrator = self.sign_alert(administrator, action);
         let request =
             pb::ExpectFindingRequest { id: id.to_owned(), until_ms, any_network, administrator };
-        self.transport.expect_finding(request).await.map(drop).map_err(rejected)
+        self.transport.expect_finding(None, request).await.map(drop).map_err(rejected)
     }
 
     /// All decoys.
     #[boxed]
     pub async fn watched_files(
         &self,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
     ) -> Result<Vec<pb::WatchedFile>, ClientError> {
         let administrator = self.sign_alert(administrator, AlertAction::ListWatchedFiles);
-        let response =
-            self.transport.list_watched_files(pb::ListWatchedFilesRequest { administrator }).await;
+        let response = self
+            .transport
+            .list_watched_files(None, pb::ListWatchedFilesRequest { administrator })
+            .await;
         Ok(response.map_err(rejected)?.files)
     }
 
@@ -118,18 +120,18 @@ impl Administration {
     #[boxed]
     pub async fn unwatch_file(
         &self,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
         file: InodeId,
     ) -> Result<(), ClientError> {
         let administrator = self.sign_alert(administrator, AlertAction::UnwatchFile(file));
         let request =
             pb::UnwatchFileRequest { inode: file.as_bytes().to_vec().into(), administrator };
-        self.transport.unwatch_file(request).await.map(drop).map_err(rejected)
+        self.transport.unwatch_file(None, request).await.map(drop).map_err(rejected)
     }
 
     fn sign_alert(
         &self,
-        administrator: &dyn Signer,
+        administrator: &(dyn Signer + Sync),
         action: AlertAction,
     ) -> Option<pb::AlertSignature> {
         let signed_until_ms = own_ms().saturating_add(EVENT_QUERY_MS_MAX / 2);
@@ -145,11 +147,11 @@ impl Administration {
 }
 
 fn rejected(status: Status) -> ClientError {
-    match reason_of(&status).as_ref().map(|reason| reason.code.as_str()) {
-        Some("FINDING_UNKNOWN") => ClientError::not_found("this finding"),
-        Some("DECOY_UNKNOWN") => ClientError::not_found("this decoy"),
-        Some("PAGE_TOKEN") => ClientError::WrongPageToken,
-        Some("ARGUMENT_INVALID" | "TOO_MANY_ALERT_SETTINGS") => ClientError::Invalid {
+    match known_reason(&status) {
+        Some(Reason::FindingUnknown) => ClientError::not_found("this finding"),
+        Some(Reason::DecoyUnknown) => ClientError::not_found("this decoy"),
+        Some(Reason::PageToken) => ClientError::WrongPageToken,
+        Some(Reason::ArgumentInvalid | Reason::TooManyAlertSettings) => ClientError::Invalid {
             what: coffer_model::text::one_line(status.message()).into_owned(),
         },
         _ => ClientError::of_status(&status),

@@ -179,8 +179,10 @@ impl<'a> AuditEvents<'a> {
         asks: Asks<'a>,
         query: EventQuery,
     ) -> Result<Self, ClientError> {
-        let status =
-            transport.get_status().await.map_err(|error| ClientError::of_status(&error))?;
+        let status = transport
+            .get_status(None, pb::GetStatusRequest {})
+            .await
+            .map_err(|error| ClientError::of_status(&error))?;
         let mut silent = BTreeMap::new();
         let mut members = Vec::new();
         for member in status.members {

@@ -13,6 +13,7 @@ use super::Administration;
 use crate::local::changes::ChangeLog;
 use crate::local::timeline;
 use crate::session::Session;
+use crate::transport::Transport;
 use crate::transport::pinning::known_clusters;
 use crate::types::error::ClientError;
 use crate::util::boxed;
@@ -122,7 +123,7 @@ impl Administration {
             {
                 let request = pb::ChangeDescriptorRequest { descriptor: signed.clone().into() };
                 self.transport
-                    .change_descriptor(request)
+                    .change_descriptor(None, request)
                     .await
                     .map_err(|status| ClientError::of_status(&status))?;
             }

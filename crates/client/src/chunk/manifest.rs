@@ -72,7 +72,6 @@ pub(crate) fn bad_page(error: ManifestError) -> ClientError {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_model::chunk::Redundancy;
     use coffer_model::id::{ChunkId, WriteId};

@@ -9,8 +9,8 @@ mod file;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -24,6 +24,7 @@ use coffer_service::grpc::status::reason_of;
 use coffer_service::tls::client_config_without_certificate;
 use coffer_service::tls::peer_certificate::PEER_SERVER_NAME;
 use futures_util::future::select_ok;
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
@@ -132,7 +133,7 @@ impl Sources {
             return Given::Busy;
         };
         // It may have failed while others were waited for.
-        if !matches!(lock(&self.links).get(id), Some(Link::Open(_))) {
+        if !matches!(self.links.lock().get(id), Some(Link::Open(_))) {
             return Given::Failed;
         }
         let chunk_ids = vec![Bytes::copy_from_slice(chunk.as_bytes())];
@@ -180,12 +181,12 @@ impl Sources {
 
     /// Leaves a machine alone for a while.
     fn avoid(&self, id: PeerId) {
-        lock(&self.links).insert(id, Link::Failed(Instant::now()));
+        self.links.lock().insert(id, Link::Failed(Instant::now()));
     }
 
     /// The machine with this certificate, if it can be reached.
     async fn reach(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
-        match lock(&self.links).get(&id) {
+        match self.links.lock().get(&id) {
             Some(Link::Open(peer)) => return Some(peer.clone()),
             Some(Link::Failed(at)) if at.elapsed() < AVOIDED_FOR => return None,
             _ => {}
@@ -213,13 +214,13 @@ impl Sources {
         let peer = reached
             .map(|(channel, _)| Peer { channel, calls: Arc::new(Semaphore::new(CALLS_PER_PEER)) });
         let link = peer.clone().map_or_else(|| Link::Failed(Instant::now()), Link::Open);
-        lock(&self.links).insert(id, link);
+        self.links.lock().insert(id, link);
         peer
     }
 
     /// Whether one more connection may be tried now.
     fn may_try(&self) -> bool {
-        let mut attempts = lock(&self.attempts);
+        let mut attempts = self.attempts.lock();
         if attempts.0.is_none_or(|began| began.elapsed() > Duration::from_secs(60)) {
             *attempts = (Some(Instant::now()), 0);
         }
@@ -234,10 +235,6 @@ fn is_of_a_peer(address: SocketAddr, is_here: bool) -> bool {
     address.port() >= PORT_MIN
         && own_network(address.ip())
         && (is_here || !address.ip().is_loopback())
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

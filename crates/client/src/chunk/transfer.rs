@@ -258,7 +258,7 @@ impl HomeTicket {
         let issued = Instant::now();
         let answer = connection
             .transport
-            .issue_write_ticket(&connection.login().credentials, request)
+            .issue_write_ticket(Some(&connection.login().credentials), request)
             .await?;
         connection.clock.note(answer.log_time_ms);
         let signed = answer.ticket;

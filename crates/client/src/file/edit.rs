@@ -548,7 +548,6 @@ fn index(offset: u64) -> usize {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

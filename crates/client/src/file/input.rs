@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::stream::{BoxStream, StreamExt};
+use parking_lot::Mutex;
 
 use crate::file::reader::FileReader;
 use crate::file::upload::mtime_ns;
@@ -152,7 +153,7 @@ impl Source {
             }
             Self::Remote(..) | Self::Pieces(_) => Err(ClientError::Stopped),
             Self::Stream { reader, path } => {
-                let mut reader = reader.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut reader = reader.lock();
                 let mut bytes = Vec::with_capacity(count);
                 let limit = u64::try_from(count).unwrap_or(u64::MAX);
                 reader

@@ -192,7 +192,6 @@ fn flush(scope: Scope, file: BorrowedFd<'_>) -> Result<(), Errno> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::cell::RefCell;
     use std::fs;

@@ -15,13 +15,13 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use coffer_crypto::random::random_bytes;
 use coffer_model::chunk::SealedChunk;
 use coffer_model::id::{ChunkId, InodeId};
 use coffer_service::files::create_private_dir;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long the room that was read counts.
 const ROOM_FRESH_FOR: Duration = Duration::from_secs(1);
@@ -118,7 +118,7 @@ impl ChunkCache {
     }
 
     fn room(&self) -> MutexGuard<'_, Room> {
-        let mut room = self.room.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut room = self.room.lock();
         if room.looked.is_none_or(|looked| looked.elapsed() >= ROOM_FRESH_FOR) {
             let path = self.dir.join("room");
             let written = fs::metadata(&path).and_then(|about| about.modified()).ok();

@@ -10,13 +10,13 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_crypto::local::LocalKey;
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::InodeId;
 use coffer_service::files::PRIVATE_FILE;
+use parking_lot::Mutex;
 
 use crate::local::state_dir::{open_lock, read_if_there};
 use crate::types::error::ClientError;
@@ -78,7 +78,7 @@ impl ChangeLog {
         if self.omits_names.load(Ordering::Relaxed) {
             change.linked = change.linked.map(|(directory, _)| (directory, None));
         }
-        let mut unsaved = self.unsaved.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut unsaved = self.unsaved.lock();
         if unsaved.len() >= UNSAVED_MAX {
             self.has_dropped.store(true, Ordering::Relaxed);
         } else if self.path.is_some() {
@@ -88,8 +88,7 @@ impl ChangeLog {
 
     /// Appends the unsaved changes. Blocks.
     pub(crate) fn save(&self) -> Result<(), ClientError> {
-        let changes =
-            std::mem::take(&mut *self.unsaved.lock().unwrap_or_else(PoisonError::into_inner));
+        let changes = std::mem::take(&mut *self.unsaved.lock());
         // Without any file, this machine may have made changes with a release that kept no record.
         let Some(path) = self.path.as_ref().filter(|path| !changes.is_empty() || !path.exists())
         else {

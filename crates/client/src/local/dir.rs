@@ -11,10 +11,11 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coffer_crypto::random::random_bytes;
 use coffer_model::object::Kind;
+use parking_lot::Mutex;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, RenameFlags, Timespec, Timestamps, fchmod, fstat,
     futimens, linkat, mkdirat, openat, readlinkat, renameat, renameat_with, statat, unlinkat,
@@ -174,7 +175,7 @@ impl LocalDir {
 
     /// The profile of this directory's file system.
     pub(crate) fn disk(&self) -> DiskProfile {
-        let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disks = self.disks.lock();
         *disks.entry(self.device).or_insert_with(|| DiskProfile::of(self.fd.as_fd(), &self.path))
     }
 

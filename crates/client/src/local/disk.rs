@@ -144,20 +144,19 @@ pub(super) fn device_of(dir: &Path, name: &OsStr, found: &Stat) -> u64 {
 /// Lets a test treat a directory as a mounted disk with another profile.
 #[cfg(test)]
 pub(crate) mod simulated {
+    use parking_lot::Mutex;
     use std::path::PathBuf;
-    use std::sync::{Mutex, PoisonError};
 
     use super::{DiskProfile, OsStr, Path};
 
     static MOUNTS: Mutex<Vec<(PathBuf, DiskProfile)>> = Mutex::new(Vec::new());
 
     pub(crate) fn mount(path: &Path, profile: DiskProfile) {
-        MOUNTS.lock().unwrap_or_else(PoisonError::into_inner).push((path.to_owned(), profile));
+        MOUNTS.lock().push((path.to_owned(), profile));
     }
 
     pub(super) fn at(dir: &Path, name: &OsStr) -> Option<(u64, DiskProfile)> {
-        let (path, mounts) =
-            (dir.join(name), MOUNTS.lock().unwrap_or_else(PoisonError::into_inner));
+        let (path, mounts) = (dir.join(name), MOUNTS.lock());
         let index = mounts.iter().rposition(|(top, _)| path.starts_with(top))?;
         Some((u64::MAX - index as u64, mounts[index].1))
     }
@@ -173,7 +172,6 @@ mod simulated {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::fs::{self, File};
     use std::os::fd::AsFd;

@@ -172,7 +172,6 @@ pub(crate) fn too_many_names() -> ClientError {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

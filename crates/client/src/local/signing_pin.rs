@@ -4,11 +4,11 @@
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::id::ClusterId;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use parking_lot::Mutex;
 
 use crate::local::state_dir::{StateDir, make_parent};
 
@@ -58,12 +58,12 @@ impl SigningPin {
 
     pub(crate) fn stop_asking(&self, pause: Duration) {
         let until = Some(Instant::now() + pause);
-        *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner) = until;
+        *self.unsupported.lock() = until;
     }
 
     /// Whether to use unsigned calls for now. Never true once signed answers are required.
     pub(crate) fn is_unsupported(&self) -> bool {
-        let until = *self.unsupported.lock().unwrap_or_else(PoisonError::into_inner);
+        let until = *self.unsupported.lock();
         until.is_some_and(|it| Instant::now() < it) && !self.is_required()
     }
 }

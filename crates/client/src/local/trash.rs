@@ -10,10 +10,11 @@
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
 use coffer_model::time::utc_text;
+use parking_lot::Mutex;
 
 use crate::local::dir::{EntryState, LocalDir};
 use crate::types::error::ClientError;
@@ -33,13 +34,13 @@ pub(crate) struct LocalTrash {
 impl LocalTrash {
     /// The trash in `root`. Nothing is made until something is thrown away.
     pub(crate) fn of(root: Arc<LocalDir>) -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now = coffer_service::clock::since_epoch();
         Self { root, run: run_name(now), used: Mutex::default() }
     }
 
     /// Where the files that this sync removed are: one directory for each file system, outermost first.
     pub(crate) fn places(&self) -> Vec<PathBuf> {
-        let used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+        let used = self.used.lock();
         used.iter().map(|top| top.join(TRASH).join(&self.run)).collect()
     }
 
@@ -67,7 +68,7 @@ impl LocalTrash {
             let take =
                 |dir: &LocalDir| dir.expect(name, compared).and_then(|()| dir.move_to(name, &into));
             if self.edit(dir, take)? {
-                let mut used = self.used.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut used = self.used.lock();
                 let is_first = used.insert(top.path().to_owned());
                 return if is_first && depth > 0 { expire_in(top) } else { Ok(()) };
             }
@@ -96,7 +97,7 @@ fn expire_in(dir: &LocalDir) -> Result<(), ClientError> {
     if dir.look(OsStr::new(TRASH))?.is_none() {
         return Ok(());
     }
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = coffer_service::clock::since_epoch();
     let oldest = run_name(now.saturating_sub(KEPT));
     let trash = dir.enter(OsStr::new(TRASH))?;
     for name in trash.names()? {
@@ -124,7 +125,6 @@ fn is_run(name: &str) -> bool {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
@@ -157,7 +157,7 @@ mod tests {
         assert_eq!(kept, [b"also mine".to_vec(), b"mine".to_vec()]);
 
         let all = place.path().join(TRASH);
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+        let now = coffer_service::clock::since_epoch();
         let days = |days: u64| run_name(now - Duration::from_secs(days * 86_400));
         for name in [&days(31), &days(29), "notes", "2001"] {
             fs::create_dir_all(all.join(name).join("sub")).unwrap();

@@ -7,7 +7,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use coffer_crypto::random::random_bytes;
 use rustix::fs::{
@@ -143,7 +143,7 @@ impl Unfinished {
 /// Removes the downloads that nobody has resumed for a week, as far as possible.
 pub(crate) fn forget_unfinished(dir: &LocalDir) {
     let Ok(names) = dir.names() else { return };
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = coffer_service::clock::since_epoch();
     let oldest = i64::try_from(now.saturating_sub(UNFINISHED_KEPT).as_nanos()).unwrap_or_default();
     for name in names.take(NAMES_SEARCHED_MAX).flatten().filter(|name| is_spare(name)) {
         // A file that waits to be flushed already has its final modification time.

@@ -15,7 +15,6 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -24,6 +23,7 @@ use coffer_model::hash::Hash;
 use coffer_model::id::InodeId;
 use coffer_model::position::Position;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use parking_lot::Mutex;
 
 use crate::local::state_dir::{Stamp, open_lock, read_if_there};
 use crate::types::error::ClientError;
@@ -281,7 +281,7 @@ impl Seen {
     /// Adopts what other processes have written meanwhile. Blocks.
     pub(crate) fn reload(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = self.loaded.lock();
         if loaded.has_changed(path) {
             self.merge_from(path).inspect_err(|_| *loaded = Stamp::default())?;
         }
@@ -337,8 +337,8 @@ impl Seen {
         Ok(())
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Marks> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> parking_lot::MutexGuard<'_, Marks> {
+        self.marks.lock()
     }
 }
 
@@ -385,7 +385,6 @@ fn mark_of(domain: &'static str, vault: InodeId) -> InodeId {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_model::id::MemberId;
     use coffer_model::signing::Signature;

@@ -2,13 +2,14 @@
 //! authors.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 
 use coffer_crypto::hpke::HpkeSecret;
 use coffer_model::encoding::decode;
 use coffer_model::id::{ClusterId, PrincipalId};
 use coffer_model::position::Position;
 use coffer_model::session::SignedCertificate;
+use parking_lot::{Mutex, RwLock};
 
 use crate::local::watermarks::Seen;
 use crate::metadata::known_keys::People;
@@ -46,7 +47,7 @@ pub(crate) struct Login {
 
 impl Connection {
     pub(crate) fn login(&self) -> Arc<Login> {
-        Arc::clone(&self.login.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.login.read())
     }
 
     /// Checks the revision of an answer to a question that asked for at least `at_least`, and remembers it as far as a

@@ -7,9 +7,9 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coffer_crypto::keyring::Pin;
+use parking_lot::{Mutex, MutexGuard};
 
 use coffer_model::encoding::{decode, encode};
 use coffer_model::id::PrincipalId;
@@ -57,8 +57,8 @@ impl People {
 
     /// The pins, including those that other processes have added or changed.
     fn current(&self) -> Result<MutexGuard<'_, Known>, ClientError> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
+        let mut loaded = self.loaded.lock();
         if let Some(path) = self.path.as_ref().filter(|path| loaded.has_changed(path)) {
             let stored = read(path).inspect_err(|_| *loaded = Stamp::default())?;
             let others = stored.into_iter().filter(|(name, ..)| *name != self.own_name);
@@ -70,13 +70,13 @@ impl People {
     }
 
     pub(crate) fn identity(&self, name: &UserName) -> Option<PublicKey> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         known.get(name).map(|(_, identity)| *identity)
     }
 
     /// All of them, for the keyring.
     pub(crate) fn pins(&self) -> Vec<Pin> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         let pin = |(name, (_, identity)): (&UserName, &(Option<PrincipalId>, PublicKey))| Pin {
             name: name.clone(),
             identity: *identity,

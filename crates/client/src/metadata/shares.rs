@@ -1,8 +1,8 @@
 //! What others have shared with the user: the roots from which paths in their homes are resolved.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::access::EVERYBODY;
@@ -154,7 +154,7 @@ impl Metadata {
             self.shares_listing(self.principal()).await?;
         let homes = direct.iter().filter(|root| root.vault.is_group_home());
         let homes: Vec<_> = homes.filter_map(|home| Some((home.vault.owner()?, home))).collect();
-        *self.connection().groups.lock().unwrap_or_else(PoisonError::into_inner) =
+        *self.connection().groups.lock() =
             homes.iter().map(|(group, home)| (*group, Arc::clone(&home.vault))).collect();
         let mut roots = direct.to_vec();
         for (group, home) in homes {

@@ -1,7 +1,9 @@
 //! Items of a listing that fail verification. Any user can share a damaged item with another, so one must not hide the rest; but
 //! none is left out silently.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use crate::metadata::Metadata;
 use crate::types::error::ClientError;
@@ -20,7 +22,7 @@ impl Metadata {
     /// Takes the failures that a tolerant view has recorded.
     pub(crate) fn take_skipped(&self) -> Vec<ClientError> {
         let Some(skipped) = &self.skipped else { return Vec::new() };
-        std::mem::take(&mut skipped.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut skipped.lock())
     }
 
     /// Records that a listing of the past omits purged files. Only a tolerant view reports that.
@@ -31,7 +33,7 @@ impl Metadata {
     /// Records a failure if the session is tolerant, and returns it otherwise.
     pub(crate) fn skip(&self, error: ClientError) -> Result<(), ClientError> {
         let Some(skipped) = &self.skipped else { return Err(error) };
-        let mut skipped = skipped.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut skipped = skipped.lock();
         let text = error.to_string();
         if skipped.len() < SKIPPED_MAX && skipped.iter().all(|known| known.to_string() != text) {
             skipped.push(error);

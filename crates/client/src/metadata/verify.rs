@@ -27,7 +27,7 @@ mod shares;
 mod vault;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_model::hash::Hash;
@@ -37,6 +37,7 @@ use coffer_model::session::{Certificate, CertificateHash};
 use coffer_model::signing::PublicKey;
 use coffer_proto::v1 as pb;
 use coffer_service::cache::BoundedCache;
+use parking_lot::Mutex;
 
 pub(crate) use self::checkpoints::Checkpoints;
 pub(crate) use self::endings::SignedPurge;

@@ -36,7 +36,8 @@ impl Session {
         request: pb::ListPeersRequest,
     ) -> Result<pb::ListPeersResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.list_peers(&self.connection().login().credentials, request).await;
+        let answer =
+            transport.list_peers(Some(&self.connection().login().credentials), request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -56,7 +57,8 @@ impl Session {
         request: pb::HeartbeatRequest,
     ) -> Result<pb::HeartbeatResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.heartbeat(&self.connection().login().credentials, request).await;
+        let answer =
+            transport.heartbeat(Some(&self.connection().login().credentials), request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -76,7 +78,7 @@ impl Session {
     ) -> Result<pb::CheckSessionsResponse, ClientError> {
         let transport = self.peers_transport()?;
         let answer =
-            transport.check_sessions(&self.connection().login().credentials, request).await;
+            transport.check_sessions(Some(&self.connection().login().credentials), request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -87,7 +89,8 @@ impl Session {
         request: pb::FindSourcesRequest,
     ) -> Result<pb::FindSourcesResponse, ClientError> {
         let transport = self.peers_transport()?;
-        let answer = transport.find_sources(&self.connection().login().credentials, request).await;
+        let answer =
+            transport.find_sources(Some(&self.connection().login().credentials), request).await;
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
@@ -100,7 +103,8 @@ impl Session {
     pub(crate) async fn notify(&self, user: &UserName) {
         let Ok(transport) = self.peers_transport() else { return };
         let request = pb::NotifyRequest { user: user.to_string() };
-        if let Err(error) = transport.notify(&self.connection().login().credentials, request).await
+        if let Err(error) =
+            transport.notify(Some(&self.connection().login().credentials), request).await
         {
             tracing::debug!(error = error.message(), "nobody is told of the message");
         }

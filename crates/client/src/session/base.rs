@@ -1,9 +1,10 @@
 //! The base directory of a session: a path that keeps meaning one directory, wherever that is moved.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coffer_model::id::{ClusterId, InodeId};
 use coffer_model::name::RemotePath;
+use parking_lot::Mutex;
 
 use super::Session;
 use crate::metadata::inode::{Directory, join};
@@ -23,7 +24,7 @@ pub(crate) struct Base {
 impl Base {
     /// Whether a directory is the base. From then on its current key is required, which a revoked user does not know.
     pub(crate) fn admits(&self, cluster: &ClusterId, directory: &Directory) -> bool {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let is_base = directory.inode == self.inode
             && known.as_ref().is_none_or(|id| directory.has_id(cluster, id));
         if is_base {
@@ -33,11 +34,11 @@ impl Base {
     }
 
     pub(crate) fn current(&self) -> RemotePath {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 
     pub(crate) fn moved_to(&self, path: RemotePath) {
-        *self.current.lock().unwrap_or_else(PoisonError::into_inner) = path;
+        *self.current.lock() = path;
     }
 }
 

@@ -2,10 +2,10 @@
 //! checks whether those files were readable before.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_model::id::InodeId;
+use parking_lot::Mutex;
 
 /// A pause of this length starts a new burst. It must be longer once random data was written, or pauses would hide an attack.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -64,7 +64,7 @@ struct Burst {
 impl Bursts {
     /// Notes that a change is about to be made, after the cluster was seen at `revision`.
     pub(crate) fn begin_change(&self, revision: u64) {
-        let mut burst = self.lock();
+        let mut burst = self.0.lock();
         let pause = if burst.random > 0 { SUSPICIOUS_PAUSE } else { PAUSE };
         if burst.last_change.is_none_or(|last| last.elapsed() >= pause) {
             *burst = Burst { revision, ..Burst::default() };
@@ -80,7 +80,7 @@ impl Bursts {
         random_after: Option<u64>,
         is_overwrite: bool,
     ) {
-        let mut burst = self.lock();
+        let mut burst = self.0.lock();
         if let Some(revision) = random_after {
             burst.before_random =
                 Some(burst.before_random.map_or(revision, |first| first.min(revision)));
@@ -94,14 +94,14 @@ impl Bursts {
 
     /// Notes that a name was removed or renamed. Ransomware often writes `a.locked` and then removes `a`.
     pub(crate) fn unlinked(&self, path: &str, directory: InodeId, is_file_gone: bool) {
-        let mut burst = self.lock();
+        let mut burst = self.0.lock();
         let is_replaced = is_file_gone && burst.random_in.contains(&directory);
         burst.changed(path, is_replaced);
     }
 
     /// Returns a check if one is due. With `is_last`, any progress since the previous one is enough.
     pub(crate) fn take_check(&self, is_last: bool) -> Option<Check> {
-        let mut burst = self.lock();
+        let mut burst = self.0.lock();
         let step = if is_last { 1 } else { burst.checked.min(CHECK_EVERY_MAX) };
         if burst.suspicious() < REPLACED_MIN.max(burst.checked.saturating_add(step)) {
             return None;
@@ -115,22 +115,18 @@ impl Bursts {
 
     /// Marks the burst as ransomware, and returns the number of files that were not reported yet.
     pub(crate) fn confirm(&self, revision: u64) -> u32 {
-        let mut burst = self.lock();
+        let mut burst = self.0.lock();
         (burst.is_confirmed, burst.revision) = (true, revision);
         let suspicious = burst.suspicious();
         suspicious.saturating_sub(std::mem::replace(&mut burst.reported, suspicious))
     }
 
     pub(crate) fn warning(&self) -> Option<RansomwareWarning> {
-        let burst = self.lock();
+        let burst = self.0.lock();
         let affected = burst.homes.values().filter(|(_, is_affected)| *is_affected);
         let directories = affected.map(|(directory, _)| directory.clone()).collect();
         let (files, revision) = (burst.suspicious(), burst.revision);
         burst.is_confirmed.then_some(RansomwareWarning { files, revision, directories })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Burst> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

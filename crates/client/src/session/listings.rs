@@ -1,10 +1,11 @@
 //! A cache of directory listings, so that listing a directory again fetches only what has changed.
 
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_model::id::{InodeId, NameTag};
+use parking_lot::Mutex;
 
 use crate::types::stat::EntryInfo;
 
@@ -32,11 +33,11 @@ pub(crate) struct Remembered(Mutex<Kept>);
 
 impl Remembered {
     pub(crate) fn get(&self, key: &Key) -> Option<Arc<Names>> {
-        self.lock().listings.get(key).cloned()
+        self.0.lock().listings.get(key).cloned()
     }
 
     pub(crate) fn keep(&self, key: Key, names: Arc<Names>) {
-        let mut kept = self.lock();
+        let mut kept = self.0.lock();
         kept.forget(&key);
         if names.len() > REMEMBERED_NAMES_MAX {
             return;
@@ -49,11 +50,6 @@ impl Remembered {
         {
             kept.forget(&oldest);
         }
-    }
-
-    /// Nothing panics while it holds the lock.
-    fn lock(&self) -> MutexGuard<'_, Kept> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

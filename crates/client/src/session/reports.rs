@@ -1,10 +1,10 @@
 //! Reports to the cluster what only a client can see. Reporting is best effort: it never fails an operation.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coffer_proto::v1 as pb;
+use parking_lot::Mutex;
 
 use super::Session;
 use crate::types::error::ClientError;
@@ -57,7 +57,7 @@ pub(super) struct Reported(Mutex<BTreeMap<Suspicion, Instant>>);
 
 impl Reported {
     fn is_due(&self, suspicion: Suspicion) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let is_due = last.get(&suspicion).is_none_or(|last| last.elapsed() >= REPORT_EVERY);
         if is_due {
             last.insert(suspicion, Instant::now());
@@ -79,7 +79,7 @@ impl Session {
     pub(crate) async fn send_report(&self, report: pb::ReportFindingRequest) {
         let connection = self.connection();
         let login = connection.login();
-        let sent = connection.transport.report_finding(&login.credentials, report);
+        let sent = connection.transport.report_finding(Some(&login.credentials), report);
         let _ = tokio::time::timeout(REPORT_TIMEOUT, sent).await;
     }
 }

@@ -1,6 +1,6 @@
 //! What the operations of a session share: the connection, the keys of the home, and the queues that gather their calls.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Instant;
 
@@ -14,6 +14,7 @@ use coffer_model::object::{LeafHash, SealedSessionLeaf};
 use coffer_model::op::{Change, Op};
 use coffer_model::session::SignedCertificate;
 use coffer_service::cache::BoundedCache;
+use parking_lot::{Mutex, RwLock};
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -173,7 +174,7 @@ impl Session {
                 .is_ok_and(|it| Some(it.timeline()) == connection.members.timeline);
         if is_same {
             connection.verifier.trust_session(&state.certificate.certificate);
-            *connection.login.write().unwrap_or_else(PoisonError::into_inner) =
+            *connection.login.write() =
                 login(connection.cluster, state.certificate, state.secrets.key);
         }
         is_same
@@ -213,11 +214,11 @@ impl Session {
 
     /// Notes a move to another vault, which retires the keys of everything that was moved.
     pub(crate) fn note_move(&self) {
-        *self.shared.moved.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.shared.moved.lock() = Some(Instant::now());
     }
 
     pub(crate) fn has_moved_since(&self, then: Instant) -> bool {
-        *self.shared.moved.lock().unwrap_or_else(PoisonError::into_inner) >= Some(then)
+        *self.shared.moved.lock() >= Some(then)
     }
 
     pub(crate) fn bursts(&self) -> &Bursts {

@@ -32,7 +32,7 @@ impl TestCluster {
 
     /// Starts or ends an outage, and returns the previous one.
     pub fn set_outage(&self, outage: Option<Outage>) -> Option<Outage> {
-        std::mem::replace(&mut self.0.outage.lock().unwrap(), outage)
+        std::mem::replace(&mut self.0.outage.lock(), outage)
     }
 
     /// The number of reads and submissions so far.

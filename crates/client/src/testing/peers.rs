@@ -16,7 +16,7 @@ use coffer_model::signing::Signature;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
 use coffer_service::grpc::server::{GrpcServer, ServerLimits};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::tls::peer_certificate::peer_certificate_into;
 use coffer_service::tls::{ClientAuth, LiveTls, read_certificates};
 use futures_util::StreamExt;
@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
-use crate::testing::{FakeCluster, ready, unused};
+use crate::testing::{FakeCluster, ready};
 use crate::transport::{Answer, Credentials, PeerEvents, PeersTransport};
 use crate::util::rate_limit::RateLimit;
 
@@ -140,7 +140,7 @@ impl ChunkService for Serving {
                 return Err(Status::resource_exhausted("enough for now"));
             }
             Manner::Pauses if self.limit.wait_at_most(3600, Duration::ZERO).await => {
-                return Err(status(Code::Unavailable, "NO_QUORUM", "no member answers", &[]));
+                return Err(status(Code::Unavailable, Reason::NoQuorum, "no member answers", &[]));
             }
             Manner::Gives | Manner::Overloaded | Manner::Pauses => chunk,
             Manner::Slow => {
@@ -176,22 +176,6 @@ impl PeersTransport for FakeCluster {
         true
     }
 
-    fn heartbeat<'a>(
-        &'a self,
-        _: &'a Credentials,
-        _: pb::HeartbeatRequest,
-    ) -> Answer<'a, pb::HeartbeatResponse> {
-        unused()
-    }
-
-    fn list_peers<'a>(
-        &'a self,
-        _: &'a Credentials,
-        _: pb::ListPeersRequest,
-    ) -> Answer<'a, pb::ListPeersResponse> {
-        unused()
-    }
-
     fn watch_peers<'a>(
         &'a self,
         _: &'a Credentials,
@@ -199,15 +183,13 @@ impl PeersTransport for FakeCluster {
     ) -> Answer<'a, PeerEvents> {
         ready(Ok(futures_util::stream::empty().boxed()))
     }
+}
 
-    fn find_sources<'a>(
-        &'a self,
-        _: &'a Credentials,
-        request: pb::FindSourcesRequest,
-    ) -> Answer<'a, pb::FindSourcesResponse> {
+impl FakeCluster {
+    pub(super) fn sources_now(&self, request: pb::FindSourcesRequest) -> pb::FindSourcesResponse {
         self.called("find_sources");
         let tables = &self.state().tables;
-        let known = self.known_peers.lock().unwrap();
+        let known = self.known_peers.lock();
         let all: Vec<u32> = (0..).take(known.sources.len()).collect();
         let file = |file: pb::VersionOfFile| pb::SourcesOfFile {
             whole: all.clone(),
@@ -215,27 +197,10 @@ impl PeersTransport for FakeCluster {
             downloads: query::downloads(tables, &InodeId::try_from(&file.inode[..]).unwrap())
                 .unwrap(),
         };
-        ready(Ok(pb::FindSourcesResponse {
+        pb::FindSourcesResponse {
             own: known.own.map(|own| own.as_bytes().to_vec()).unwrap_or_default().into(),
             sources: known.sources.clone(),
             files: request.files.into_iter().map(file).collect(),
-        }))
-    }
-
-    fn check_sessions<'a>(
-        &'a self,
-        _: &'a Credentials,
-        _: pb::CheckSessionsRequest,
-    ) -> Answer<'a, pb::CheckSessionsResponse> {
-        unused()
-    }
-
-    fn notify<'a>(
-        &'a self,
-        _: &'a Credentials,
-        request: pb::NotifyRequest,
-    ) -> Answer<'a, pb::NotifyResponse> {
-        self.known_peers.lock().unwrap().notified.push(request.user);
-        ready(Ok(pb::NotifyResponse::default()))
+        }
     }
 }

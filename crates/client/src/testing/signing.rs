@@ -2,7 +2,6 @@
 //! through `on_read` and `on_list`, or by giving it a state of its own.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 use bytes::Bytes;
 use coffer_metadata_core::{MemoryTables, query};
@@ -18,6 +17,7 @@ use coffer_model::merkle::{Subtrees, TreeHash};
 use coffer_proto::ask::{Signable, decode_message, reply_with};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::to_refusal;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
@@ -44,12 +44,12 @@ impl FakeCluster {
         &self,
         gateway: impl FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + Send + 'static,
     ) {
-        *self.signing().gateway.lock().unwrap() = Some(Box::new(gateway));
+        *self.signing().gateway.lock() = Some(Box::new(gateway));
     }
 
     /// From now on, member 1 keeps to itself: the others do not see its writes, and it does not see theirs. None ends that.
     pub(crate) fn split_off(&self, tables: Option<MemoryTables>) {
-        *self.signing().apart.lock().unwrap() = tables.map(|tables| (tables, Instant::now()));
+        *self.signing().apart.lock() = tables.map(|tables| (tables, Instant::now()));
     }
 
     /// Signs a changed statement with its member's key.
@@ -72,7 +72,7 @@ impl FakeCluster {
             let member = request.member.unwrap_or(1);
             let swap = || {
                 if let Some((tables, _)) =
-                    self.signing().apart.lock().unwrap().as_mut().filter(|_| member == 1)
+                    self.signing().apart.lock().as_mut().filter(|_| member == 1)
                 {
                     std::mem::swap(tables, &mut self.state().tables);
                 }
@@ -83,7 +83,7 @@ impl FakeCluster {
             swap();
             reply
         };
-        match self.signing().gateway.lock().unwrap().as_mut() {
+        match self.signing().gateway.lock().as_mut() {
             Some(gateway) => gateway(method, request, &forward),
             None => forward(request),
         }
@@ -163,7 +163,7 @@ impl FakeCluster {
             }
         };
         let hash = answer_hash(honest.refused, &honest.answer);
-        self.signing().honest.lock().unwrap().insert(request.hash(), hash);
+        self.signing().honest.lock().insert(request.hash(), hash);
         Ok(response
             .ok()
             .zip(lie)
@@ -184,12 +184,12 @@ impl FakeCluster {
                 }
             }
             Subject::Read { request, .. } => {
-                let since = self.signing().apart.lock().unwrap().as_ref().map(|(_, since)| *since);
+                let since = self.signing().apart.lock().as_ref().map(|(_, since)| *since);
                 let superseded = since.filter(|_| size < self.size()).map(|since| since.elapsed());
                 Verdict::Read {
                     root: self.head_at(size).root,
                     superseded_ms: superseded.unwrap_or_default().as_millis().try_into().unwrap(),
-                    answer: self.signing().honest.lock().unwrap().get(&request.hash()).copied(),
+                    answer: self.signing().honest.lock().get(&request.hash()).copied(),
                 }
             }
         }

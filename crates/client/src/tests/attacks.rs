@@ -1,7 +1,7 @@
 //! Servers that lie. Each test says what is done to an answer, and that it is refused with a typed
 //! error; the same run without the lie goes well.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -14,7 +14,8 @@ use coffer_model::receipt::Receipt;
 use coffer_model::time::LogTime;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::answer::Answer;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
+use parking_lot::Mutex;
 use tonic::Code;
 
 use super::{MIB, World, noise, path, put, read};
@@ -46,13 +47,13 @@ async fn read_with(
     mut lie: impl FnMut(&mut pb::ReadResponse) + Send + 'static,
 ) -> Result<Vec<u8>, ClientError> {
     let fresh = world.again("fresh").await;
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
         if !steps(answer).is_empty() {
             lie(answer);
         }
     }));
     let answer = read(&fresh, from).await;
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_read.lock() = None;
     answer
 }
 
@@ -67,12 +68,10 @@ async fn two_files() -> (World, pb::ReadResponse, pb::ReadResponse) {
 }
 
 async fn answer_for(world: &World, name: &str) -> pb::ReadResponse {
-    let kept = Arc::new(std::sync::Mutex::new(None));
+    let kept = Arc::new(parking_lot::Mutex::new(None));
     let keep = Arc::clone(&kept);
-    read_with(world, name, move |answer| *keep.lock().unwrap() = Some(answer.clone()))
-        .await
-        .unwrap();
-    let answer = kept.lock().unwrap().take();
+    read_with(world, name, move |answer| *keep.lock() = Some(answer.clone())).await.unwrap();
+    let answer = kept.lock().take();
     answer.unwrap()
 }
 
@@ -251,13 +250,13 @@ async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
     put(&theirs, "/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
     let mut kept = None;
     let (send, receive) = std::sync::mpsc::channel();
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
         if !steps(answer).is_empty() {
             send.send(answer.clone()).unwrap();
         }
     }));
     read(&theirs, "/eve/one").await.unwrap();
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_read.lock() = None;
     kept.replace(receive.recv().unwrap());
     let evil = kept.unwrap();
     let lie = move |answer: &mut pb::ReadResponse| *answer = evil.clone();
@@ -272,7 +271,7 @@ async fn a_session_that_the_user_did_not_open_is_refused() {
     put(&other, "/ada/three", b"x", &PutOptions::standard()).await.unwrap();
     let reader = world.again("reader").await;
     let mut first = None;
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
         let sessions = answer.answers.iter().any(|it| matches!(it.answer, Some(Answer::Object(_))));
         if sessions {
             match &first {
@@ -283,7 +282,7 @@ async fn a_session_that_the_user_did_not_open_is_refused() {
     }));
     read(&reader, "/ada/one").await.unwrap();
     assert!(is_tampered(read(&reader, "/ada/three").await));
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_read.lock() = None;
     assert!(read(&reader, "/ada/three").await.unwrap() == b"x");
 }
 
@@ -294,28 +293,28 @@ async fn older_answers_are_refused() {
     world.put("/ada/one", b"old").await;
     let session = &world.session;
     let (send, receive) = std::sync::mpsc::channel();
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
         send.send(answer.clone()).unwrap();
     }));
     read(session, "/ada/one").await.unwrap();
     let old = receive.recv().unwrap();
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_read.lock() = None;
     world.put("/ada/one", b"new").await;
     assert!(world.get("/ada/one").await.unwrap() == b"new");
 
     // The whole answer of before: its revision is lower than what was seen.
     let replay = old.clone();
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| *answer = replay.clone()));
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| *answer = replay.clone()));
     let refused = world.get("/ada/one").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
     // The same under a revision that pretends to be new: the version is older than what was seen.
     let mut replay = old;
     replay.revision = u64::from(u32::MAX);
     replay.position = Bytes::new();
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| *answer = replay.clone()));
+    *world.cluster.on_read.lock() = Some(Box::new(move |answer| *answer = replay.clone()));
     let refused = world.get("/ada/one").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_read.lock() = None;
 }
 
 /// Proves S7 of docs/semantics.md.
@@ -325,7 +324,7 @@ async fn what_was_seen_is_remembered_by_the_next_process() {
     world.put("/ada/one", b"x").await;
     world.session.save_marks().await.unwrap();
     let next = world.again("state").await;
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| answer.revision = 1));
+    *world.cluster.on_read.lock() = Some(Box::new(|answer| answer.revision = 1));
     let refused = read(&next, "/ada/one").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
 }
@@ -350,7 +349,7 @@ async fn listings_that_were_touched_are_refused() {
         |answer| answer.revision = 0,
     ];
     for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_list.lock().unwrap() = Some(Box::new(lie));
+        *world.cluster.on_list.lock() = Some(Box::new(lie));
         let refused = world.session.list(&path("/ada"), false).await;
         let typed =
             matches!(refused, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
@@ -370,13 +369,13 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
     // What an honest cluster says of it, to be said again later.
     let kept = Arc::new(Mutex::new(None));
     let keep = Arc::clone(&kept);
-    *world.cluster.on_list.lock().unwrap() =
-        Some(Box::new(move |answer| *keep.lock().unwrap() = Some(answer.digests.clone())));
+    *world.cluster.on_list.lock() =
+        Some(Box::new(move |answer| *keep.lock() = Some(answer.digests.clone())));
     assert_eq!(world.session.list(&home, false).await.unwrap(), first);
-    let former = kept.lock().unwrap().take().unwrap();
+    let former = kept.lock().take().unwrap();
     assert_eq!(former.len(), 3);
 
-    *world.cluster.on_list.lock().unwrap() = None;
+    *world.cluster.on_list.lock() = None;
     world.put("/ada/1", b"a later version").await;
     type Lie = Box<dyn Fn(&mut pb::ListResponse) + Send>;
     let lies: [Lie; 4] = [
@@ -386,14 +385,14 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
         Box::new(|answer| answer.revision = 0),
     ];
     for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_list.lock().unwrap() = Some(Box::new(lie));
+        *world.cluster.on_list.lock() = Some(Box::new(lie));
         let refused = world.session.list(&home, false).await;
         let typed =
             matches!(refused, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
         assert!(typed, "{number}: {refused:?}");
     }
     // Leaves that nobody has are asked for, and are not what they were said to be.
-    *world.cluster.on_list.lock().unwrap() = Some(Box::new(|answer| {
+    *world.cluster.on_list.lock() = Some(Box::new(|answer| {
         if let Some(digest) = answer.digests.first_mut() {
             digest.leaves = vec![7; 96].into();
         }
@@ -423,7 +422,7 @@ async fn chunks_that_were_touched_release_no_byte() {
         |answer| answer.fetched.clear(),
     ];
     for (number, lie) in lies.into_iter().enumerate() {
-        *world.cluster.on_get.lock().unwrap() = Some(Box::new(lie));
+        *world.cluster.on_get.lock() = Some(Box::new(lie));
         let mut reader = world.session.open(&path("/ada/one"), None).await.unwrap();
         assert!(is_tampered(reader.next().await), "{number}");
     }
@@ -443,7 +442,7 @@ async fn a_chunk_that_was_touched_is_asked_for_once_more() {
             answer.fetched[0].data = Bytes::from_static(b"something else");
         }
     };
-    *world.cluster.on_get.lock().unwrap() = Some(Box::new(lie));
+    *world.cluster.on_get.lock() = Some(Box::new(lie));
     let mut reader = world.session.open(&path("/ada/one"), None).await.unwrap();
     let mut read = Vec::new();
     while let Some(piece) = reader.next().await.unwrap() {
@@ -520,7 +519,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
         ),
     ];
     for (number, (lie, forged)) in lies.into_iter().enumerate() {
-        *world.cluster.on_put.lock().unwrap() = Some(Box::new(move |answer| {
+        *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
             answer.stored.iter_mut().for_each(|it| lie(&mut it.receipts))
         }));
         let refused = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
@@ -533,7 +532,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
     }
     // True receipts, of another chunk.
     let mut first = None;
-    *world.cluster.on_put.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
         for stored in &mut answer.stored {
             stored.receipts = first.get_or_insert(stored.receipts.clone()).clone();
         }
@@ -541,7 +540,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
     world.put("/ada/other", &noise(10_000, 2)).await;
     let refused = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
     assert!(is_tampered(refused));
-    *world.cluster.on_put.lock().unwrap() = None;
+    *world.cluster.on_put.lock() = None;
     world.put("/ada/file", &noise(10_000, 1)).await;
 }
 
@@ -607,14 +606,14 @@ async fn nothing_is_signed_for_a_time_that_has_not_come() {
     let ahead = (SystemTime::now() + year).duration_since(UNIX_EPOCH).unwrap();
     let time = LogTime::from_unix_ms(u64::try_from(ahead.as_millis()).unwrap());
     let facts = [("rejection", hex::encode(encode(&BundleRejection::Expired(time))))];
-    *world.cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
-        Some(status(Code::FailedPrecondition, "BUNDLE_REJECTED", "too late", &facts))
+    *world.cluster.on_submit.lock() = Some(Box::new(move || {
+        Some(status(Code::FailedPrecondition, Reason::BundleRejected, "too late", &facts))
     }));
     let before = world.cluster.calls("submit");
     let removed = world.session.remove(&path("/ada/file"), false).await;
     assert!(matches!(removed, Err(ClientError::Clock { .. })), "{removed:?}");
     assert_eq!(world.cluster.calls("submit") - before, 1);
-    *world.cluster.on_submit.lock().unwrap() = None;
+    *world.cluster.on_submit.lock() = None;
     world.session.remove(&path("/ada/file"), false).await.unwrap();
 }
 
@@ -623,7 +622,7 @@ async fn nothing_is_signed_for_a_time_that_has_not_come() {
 async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
     let world = World::new().await;
     let (cluster, mut claimed) = (Arc::clone(&world.cluster), 0);
-    *world.cluster.on_put.lock().unwrap() = Some(Box::new(move |answer| {
+    *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
         for stored in answer.stored.iter().take(2_usize.saturating_sub(claimed)) {
             cluster.claim(ChunkId::try_from(stored.chunk_id.as_ref()).unwrap());
         }
@@ -631,7 +630,7 @@ async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
     }));
     let options = PutOptions::standard();
     world.session.put_bytes(&noise(3 * MIB, 1), &path("/ada/file"), &options).await.unwrap();
-    *world.cluster.on_put.lock().unwrap() = None;
+    *world.cluster.on_put.lock() = None;
     assert!(world.get("/ada/file").await.unwrap() == noise(3 * MIB, 1));
     assert_eq!(world.cluster.chunk_count(), 6);
 }
@@ -644,7 +643,7 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
     world.session.mkdir(&path("/ada/dir"), false).await.unwrap();
     world.put("/ada/dir/file", &noise(100, 1)).await;
     for is_signed in [true, false] {
-        *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |answer| {
+        *world.cluster.on_read.lock() = Some(Box::new(move |answer| {
             answer.revision = u64::MAX;
             if !is_signed {
                 answer.position = Bytes::new();
@@ -652,8 +651,8 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
         }));
         let answer = world.get("/ada/dir/file").await;
         assert_eq!(answer.is_ok(), !is_signed, "{answer:?}");
-        *world.cluster.on_read.lock().unwrap() = None;
-        *world.cluster.on_list.lock().unwrap() = Some(Box::new(move |answer| {
+        *world.cluster.on_read.lock() = None;
+        *world.cluster.on_list.lock() = Some(Box::new(move |answer| {
             answer.revision = u64::MAX;
             if !is_signed {
                 answer.position = Bytes::new();
@@ -661,7 +660,7 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
         }));
         let listed = world.session.list(&path("/ada/dir"), false).await;
         assert_eq!(listed.is_ok(), !is_signed);
-        *world.cluster.on_list.lock().unwrap() = None;
+        *world.cluster.on_list.lock() = None;
 
         assert!(world.get("/ada/dir/file").await.unwrap() == noise(100, 1));
         world.session.list(&path("/ada/dir"), false).await.unwrap();
@@ -669,7 +668,7 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
         assert!(read(&again, "/ada/dir/file").await.unwrap() == noise(100, 1));
     }
     // And still nobody is shown what was before.
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| answer.revision = 1));
+    *world.cluster.on_read.lock() = Some(Box::new(|answer| answer.revision = 1));
     let refused = world.get("/ada/dir/file").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
 }
@@ -679,24 +678,24 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
 #[tokio::test(start_paused = true)]
 async fn tickets_of_a_wrong_clock_are_waited_out() {
     for (reason, refused, calls, is_stored) in [
-        ("TICKET_EXPIRED", 8, 9, true),
-        ("TICKET_EXPIRED", u32::MAX, 12, false),
-        ("TICKET_FORGED", 2, 3, true),
-        ("TICKET_FORGED", u32::MAX, 3, false),
+        (Reason::TicketExpired, 8, 9, true),
+        (Reason::TicketExpired, u32::MAX, 12, false),
+        (Reason::TicketForged, 2, 3, true),
+        (Reason::TicketForged, u32::MAX, 3, false),
     ] {
         let world = World::new().await;
         let made = Arc::new(Mutex::new(0));
         let count = Arc::clone(&made);
-        *world.cluster.before_put.lock().unwrap() = Some(Box::new(move || {
-            let mut made = count.lock().unwrap();
+        *world.cluster.before_put.lock() = Some(Box::new(move || {
+            let mut made = count.lock();
             *made += 1;
             let refusal = status(Code::PermissionDenied, reason, "refused", &[]);
             (*made <= refused).then_some(refusal)
         }));
         let began = tokio::time::Instant::now();
         let put = world.try_put("/ada/file", &noise(10_000, 1), &PutOptions::standard()).await;
-        assert_eq!((put.is_ok(), *made.lock().unwrap()), (is_stored, calls), "{reason}: {put:?}");
-        let waits = reason == "TICKET_EXPIRED";
-        assert_eq!(began.elapsed() > Duration::from_secs(2), waits, "{reason}");
+        assert_eq!((put.is_ok(), *made.lock()), (is_stored, calls), "{reason:?}: {put:?}");
+        let waits = reason == Reason::TicketExpired;
+        assert_eq!(began.elapsed() > Duration::from_secs(2), waits, "{reason:?}");
     }
 }

@@ -201,10 +201,9 @@ async fn changes_are_encrypted_under_the_keys_that_are_current_at_the_commit() {
     let mut large = written(&bob, "/ada/team/large", 0, &noise(36 * MIB, 3)).await;
     let first_id = new.info().id;
     // A server has seen the keys of the new files, encrypted under the directory's.
-    *people.world.cluster.on_submit.lock().unwrap() =
-        Some(Box::new(|| Some(Status::internal("failed"))));
+    *people.world.cluster.on_submit.lock() = Some(Box::new(|| Some(Status::internal("failed"))));
     assert!(new.commit().await.is_err() && large.commit().await.is_err());
-    *people.world.cluster.on_submit.lock().unwrap() = None;
+    *people.world.cluster.on_submit.lock() = None;
 
     people.take(ada, "/ada/team", "cy").await;
     changed.commit().await.unwrap();
@@ -260,9 +259,9 @@ async fn a_failed_commit_can_be_repeated() {
     let world = World::new().await;
     let mut draft = written(&world.session, "/ada/file", 0, &noise(2 * MIB, 1)).await;
     for hook in [&world.cluster.before_put, &world.cluster.on_submit] {
-        *hook.lock().unwrap() = Some(Box::new(|| Some(Status::internal("failed"))));
+        *hook.lock() = Some(Box::new(|| Some(Status::internal("failed"))));
         assert!(draft.commit().await.is_err() && draft.is_dirty());
-        *hook.lock().unwrap() = None;
+        *hook.lock() = None;
     }
     world.cluster.tick(START_MS + 2 * KEEP_MS);
     world.cluster.lose_chunks(|_| true);

@@ -58,7 +58,7 @@ async fn a_download_goes_on_where_it_was() {
         world.session.get_file(&from, &dir.join("film"), &options, &Silent).await
     };
     let cluster = Arc::clone(&world.cluster);
-    *world.cluster.before_get.lock().unwrap() = Some(Box::new(move || {
+    *world.cluster.before_get.lock() = Some(Box::new(move || {
         (cluster.calls("get_chunk") >= served as u64).then(|| tonic::Status::unavailable("gone"))
     }));
     get().await.unwrap_err();
@@ -68,7 +68,7 @@ async fn a_download_goes_on_where_it_was() {
     let report = world.session.put_tree(&dir, &path("/ada/down"), &options, silent).await.unwrap();
     assert_eq!(report.files, 0, "it is no file");
 
-    *world.cluster.before_get.lock().unwrap() = None;
+    *world.cluster.before_get.lock() = None;
     let before = world.cluster.calls("get_chunk");
     get().await.unwrap();
     assert!(world.cluster.calls("get_chunk") - before < slots as u64, "some were there");

@@ -61,7 +61,7 @@ async fn a_group_works_on_a_folder() {
     assert!(read(&bob, "/ada/plans/a").await.is_err());
     assert!(write(&bob, "/ada/plans/b", b"again").await.is_err());
     let home = |session: &Session| {
-        let groups = session.connection().groups.lock().unwrap();
+        let groups = session.connection().groups.lock();
         groups.values().next().cloned()
     };
     let known = home(&bob).unwrap();

@@ -293,7 +293,7 @@ async fn what_cannot_come_back_displaces_nothing() {
     session.remove(&f, false).await.unwrap();
     world.put("/ada/f", b"new").await;
     session.restore(&f, Which::Version(1), &path("/ada/g")).await.unwrap();
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(|answer| {
         for answer in &mut answer.answers {
             if let Some(pb::answer::Answer::Path(place)) = &mut answer.answer {
                 (place.is_linked, place.is_live) = (false, false);
@@ -352,7 +352,7 @@ async fn the_present_is_not_taken_for_the_past() {
     world.put("/ada/f", b"now, and longer").await;
     assert_eq!(then.stat(&path("/ada/f")).await.unwrap().length, 4);
     assert!(matches!(then.remove(&path("/ada/f"), false).await, Err(ClientError::Invalid { .. })));
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(|answer| {
         for answer in &mut answer.answers {
             if let Some(pb::answer::Answer::Walk(walk)) = &mut answer.answer {
                 walk.at = 0;

@@ -18,19 +18,19 @@ async fn a_directory_is_delivered_whole_or_not_at_all() {
     fs::write(local.join("sub/large"), &content).unwrap();
     fs::write(local.join("small"), "x").unwrap();
     let reject = || Some(tonic::Status::invalid_argument("rejected"));
-    *cluster.before_put.lock().unwrap() = Some(Box::new(reject));
+    *cluster.before_put.lock() = Some(Box::new(reject));
     ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap_err();
     assert!(names(ada, "/ada/.coffer/messages/bob").await.is_empty());
-    *cluster.before_put.lock().unwrap() = None;
+    *cluster.before_put.lock() = None;
     ada.send_directory(bob.name(), &local, Arc::new(Silent)).await.unwrap();
 
     assert_eq!(bob.inbox(&Wanted::Files).await.unwrap().unknown[ada.name()], 1);
     let inbox = bob.inbox(&Wanted::FilesFrom(ada.name().clone())).await.unwrap();
     assert_eq!(texts(&inbox), ["v1.0: 9001"]);
     let receive = || bob.receive(&inbox.messages[0], dir.path(), Arc::new(Silent));
-    *cluster.before_get.lock().unwrap() = Some(Box::new(reject));
+    *cluster.before_get.lock() = Some(Box::new(reject));
     receive().await.unwrap_err();
-    *cluster.before_get.lock().unwrap() = None;
+    *cluster.before_get.lock() = None;
     receive().await.unwrap();
     assert!(fs::read(dir.path().join("v1.0 (2)/sub/large")).unwrap() == content);
 

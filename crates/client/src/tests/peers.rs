@@ -34,7 +34,7 @@ impl Network {
             peers.push(FakePeer::start(&world.cluster, &dir, *manner).await);
         }
         let sources = peers.iter().map(|peer| peer.source.clone()).collect();
-        world.cluster.known_peers.lock().unwrap().sources = sources;
+        world.cluster.known_peers.lock().sources = sources;
         Self { world, content, peers }
     }
 
@@ -103,7 +103,7 @@ async fn peers_that_the_cluster_forgets_go_on_giving() {
         while cluster.calls("find_sources") == 0 {
             tokio::task::yield_now().await;
         }
-        cluster.known_peers.lock().unwrap().sources.clear();
+        cluster.known_peers.lock().sources.clear();
     };
     assert_eq!(tokio::join!(network.get(session), forgetting).0, 0);
     assert!(cluster.calls("find_sources") > 1);
@@ -135,7 +135,7 @@ async fn a_machine_has_to_show_its_certificate() {
     let dir = network.world.dir.path().join("stranger");
     let stranger = FakePeer::start(&network.world.cluster, &dir, Manner::Gives).await;
     let addresses = stranger.source.addresses.clone();
-    network.world.cluster.known_peers.lock().unwrap().sources =
+    network.world.cluster.known_peers.lock().sources =
         vec![coffer_proto::v1::Source { addresses, ..source }];
     assert_eq!(network.get(&network.world.session).await, 8);
     assert_eq!(stranger.given(), 0);
@@ -242,7 +242,7 @@ async fn messages_come_once_and_in_order() {
     for text in &sent {
         ada.send(&to_bob, Outgoing::Text(text), &Silent).await.unwrap();
     }
-    assert_eq!(people.world.cluster.known_peers.lock().unwrap().notified, vec!["bob"; 12]);
+    assert_eq!(people.world.cluster.known_peers.lock().notified, vec!["bob"; 12]);
     carol.send(&to_bob, Outgoing::Text("buy this"), &Silent).await.unwrap();
     let inbox = bob.inbox(&Wanted::New).await.unwrap();
     assert_eq!(texts(&inbox), sent);

@@ -295,19 +295,19 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
         assert_eq!(planned.removed, [path("/ada/p/d/new")]);
 
         let cluster = &people.world.cluster;
-        let states = Arc::new(std::sync::Mutex::new(Vec::new()));
+        let states = Arc::new(parking_lot::Mutex::new(Vec::new()));
         let (kept, servers) = (Arc::clone(&states), Arc::clone(cluster));
-        *cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
-            kept.lock().unwrap().push(servers.snapshot());
+        *cluster.on_submit.lock() = Some(Box::new(move || {
+            kept.lock().push(servers.snapshot());
             None
         }));
         let done = office.roll_back(then, SetBackMode::Apply).await;
-        *cluster.on_submit.lock().unwrap() = None;
+        *cluster.on_submit.lock() = None;
         assert!(done.failures.is_empty(), "{:?}", done.failures);
         assert_eq!(names(ada, "/ada/p/hr").await, ["pay"]);
         assert_eq!(names(ada, "/ada/p/d").await, ["f", "g"]);
 
-        let mut states = std::mem::take(&mut *states.lock().unwrap());
+        let mut states = std::mem::take(&mut *states.lock());
         states.push(cluster.snapshot());
         for state in states {
             cluster.restore(&state);
@@ -334,7 +334,7 @@ async fn an_interrupted_rollback_finds_what_it_has_set_aside() {
         write(ada, "/ada/p/legal/f", b"secret").await.unwrap();
         office.remove("/ada/p/legal").await;
         let (cluster, mut seen) = (&people.world.cluster, 0);
-        *cluster.on_submit.lock().unwrap() = Some(Box::new(move || {
+        *cluster.on_submit.lock() = Some(Box::new(move || {
             seen += 1;
             (seen > writes).then(|| tonic::Status::invalid_argument("interrupted"))
         }));
@@ -342,7 +342,7 @@ async fn an_interrupted_rollback_finds_what_it_has_set_aside() {
         let first = ada.restore_tree(&root, moment, SetBackMode::Apply, Arc::new(Silent)).await;
         assert!(!first.is_ok_and(|report| report.failed == 0));
         assert_eq!(names(bob, "/ada/p").await, ["hr"]);
-        *cluster.on_submit.lock().unwrap() = None;
+        *cluster.on_submit.lock() = None;
         assert_eq!(office.roll_back(then, SetBackMode::Apply).await.failed, 0);
         assert_eq!(office.bobs_versions("/ada/p/f").await, ["old"]);
         assert_eq!(names(ada, "/ada").await, ["p"]);

@@ -72,14 +72,14 @@ async fn a_failed_update_removes_nothing() {
     write(ada, "/ada/d/a", &noise(9000, 1)).await.unwrap();
     ada.symlink(&path("/ada/d/link"), b"a").await.unwrap();
 
-    *cluster.before_put.lock().unwrap() =
+    *cluster.before_put.lock() =
         Some(Box::new(|| Some(tonic::Status::invalid_argument("rejected"))));
     publish(ada, "/ada/d", &COPY).await.unwrap_err();
     assert_eq!(names(ada, "/ada/public/d").await, ["a", "b", "link", "old"]);
     for kept in ["/ada/public/d/a/inner", "/ada/public/d/b"] {
         assert_eq!(read(ada, kept).await.unwrap(), b"x");
     }
-    *cluster.before_put.lock().unwrap() = None;
+    *cluster.before_put.lock() = None;
     publish(ada, "/ada/d", &COPY).await.unwrap();
     assert_eq!(names(ada, "/ada/public/d").await, ["a", "b", "link"]);
     assert_eq!(names(ada, "/ada/public/d/b").await, ["inner"]);
@@ -175,7 +175,7 @@ async fn search_looks_inside_folders_and_reports_damage() {
     create(&bob, &["/bob/other"]).await;
     publish(&bob, "/bob/other", &COPY).await.unwrap();
     // Only Ada has a directory with two entries.
-    *people.world.cluster.on_list.lock().unwrap() = Some(Box::new(|page| page.entries.reverse()));
+    *people.world.cluster.on_list.lock() = Some(Box::new(|page| page.entries.reverse()));
     assert!(bob.search("other").await.unwrap_err().is_verification_failure());
     let bob = bob.tolerant();
     assert_eq!(bob.search("other").await.unwrap().len(), 1);
@@ -189,7 +189,7 @@ async fn moving_keeps_a_source_that_changes_during_the_copy() {
     publish(ada, "/ada/d", &COPY).await.unwrap();
     write(ada, "/ada/d/a", &noise(9000, 1)).await.unwrap();
     let (copying, mut started) = tokio::sync::mpsc::unbounded_channel();
-    *cluster.before_get.lock().unwrap() = Some(Box::new(move || copying.send(()).ok().and(None)));
+    *cluster.before_get.lock() = Some(Box::new(move || copying.send(()).ok().and(None)));
     let mut moving = Box::pin(publish(ada, "/ada/d", &MOVE));
     tokio::select! {
         biased;

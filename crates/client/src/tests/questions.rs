@@ -213,12 +213,16 @@ async fn only_readers_are_told_of_a_file() {
                 pb::ListVersionsRequest { inode: id_bytes(known.file), ..Default::default() };
             let ticket = pb::IssueWriteTicketRequest { inode: directory, bytes: 1 };
             let answers = [
-                ("List", may_read, transport.list(session, list).await.err()),
-                ("ListVersions", may_read, transport.list_versions(session, versions).await.err()),
+                ("List", may_read, transport.list(Some(session), list).await.err()),
+                (
+                    "ListVersions",
+                    may_read,
+                    transport.list_versions(Some(session), versions).await.err(),
+                ),
                 (
                     "IssueWriteTicket",
                     who == "owner",
-                    transport.issue_write_ticket(session, ticket).await.err(),
+                    transport.issue_write_ticket(Some(session), ticket).await.err(),
                 ),
             ];
             for (call, may, refused) in answers {

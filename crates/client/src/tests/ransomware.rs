@@ -52,7 +52,7 @@ async fn undo(
 }
 
 fn reported(world: &World) -> Vec<(String, u32)> {
-    world.cluster.reports.lock().unwrap().iter().map(|it| (it.rule.clone(), it.files)).collect()
+    world.cluster.reports.lock().iter().map(|it| (it.rule.clone(), it.files)).collect()
 }
 
 #[test]
@@ -152,7 +152,7 @@ async fn ordinary_work_with_random_data_is_not_reported() {
 async fn a_wrong_chunk_is_reported_once_a_minute() {
     let world = World::new().await;
     world.put("/ada/file", &noise(3 * MIB, 1)).await;
-    *world.cluster.on_get.lock().unwrap() = Some(Box::new(|response| {
+    *world.cluster.on_get.lock() = Some(Box::new(|response| {
         response.fetched.iter_mut().for_each(|chunk| chunk.data = vec![7; chunk.data.len()].into());
     }));
     for _ in 0..2 {

@@ -205,7 +205,7 @@ async fn a_restore_that_cannot_finish_removes_nothing() {
     bob.remove(&path("/ada/p/a"), false).await.unwrap();
     people.take(&ada, "/ada/p", "bob").await;
     let mut failure = Some(tonic::Status::invalid_argument("rejected"));
-    *people.world.cluster.on_submit.lock().unwrap() = Some(Box::new(move || failure.take()));
+    *people.world.cluster.on_submit.lock() = Some(Box::new(move || failure.take()));
     for (failed, left) in [(2, "a.locked"), (0, "a")] {
         let report =
             ada.restore_tree(&path("/ada/p"), then, SetBackMode::Apply, Arc::new(Silent)).await;
@@ -234,7 +234,7 @@ async fn an_update_keeps_what_it_does_not_set() {
 
 /// Makes the gateway deny that any key needs rotation, and report `log_time_ms` as the time.
 fn hide_stale_keys(people: &People, log_time_ms: u64) {
-    *people.world.cluster.on_read.lock().unwrap() = Some(Box::new(move |response| {
+    *people.world.cluster.on_read.lock() = Some(Box::new(move |response| {
         let mut altered = Message::of(&*response);
         altered.edit(&mut |vault: &mut pb::Vault| vault.must_renew = false);
         *response = pb::ReadResponse { log_time_ms, ..altered.typed() };

@@ -53,7 +53,7 @@ async fn a_search_in_parts_finds_each_name_once() {
         }
     }
     expected.extend(["/ada/x1", "/ada/x1/x2"].map(|path| (path.to_owned(), 1)));
-    *world.cluster.page_max.lock().unwrap() = 2;
+    *world.cluster.page_max.lock() = 2;
     for limits in [(1, 100), (100, 1), (3, 4), (22, 44)] {
         for is_forgotten in [false, true] {
             let between = async || {
@@ -102,7 +102,7 @@ async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
             world.put(&format!("{directory}/x{}-{number}", &directory[5..]), b"").await;
         }
     }
-    *world.cluster.page_max.lock().unwrap() = 2;
+    *world.cluster.page_max.lock() = 2;
     let mut is_there = false;
     let (found, _) = search(&world.session, "/ada/a", (3, 100), async || {
         if !std::mem::replace(&mut is_there, true) {
@@ -152,7 +152,7 @@ async fn a_forgotten_listing_goes_on_behind_the_last_name() {
     for number in 0..40 {
         world.put(&format!("/ada/x-{number}"), b"").await;
     }
-    *world.cluster.page_max.lock().unwrap() = 2;
+    *world.cluster.page_max.lock() = 2;
     let before = world.cluster.calls("list");
     let (found, parts) = search(&world.session, "/ada", (100, 10), async || {
         world.cluster.snapshots_lost.store(1, Ordering::Relaxed);

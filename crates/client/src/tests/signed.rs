@@ -50,11 +50,11 @@ async fn world() -> (World, Session) {
 
 /// Member 1 leaves everything out of listings, and denies the last name of every walk that ends in a file.
 pub(super) fn hide_files(world: &World) {
-    *world.cluster.on_list.lock().unwrap() = Some(Box::new(|page| {
+    *world.cluster.on_list.lock() = Some(Box::new(|page| {
         page.entries.clear();
         page.digests.clear();
     }));
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|response| {
+    *world.cluster.on_read.lock() = Some(Box::new(|response| {
         for answer in &mut response.answers {
             if let Some(pb::answer::Answer::Walk(walk)) = &mut answer.answer {
                 walk.steps.retain(|step| step.head.is_none());
@@ -101,13 +101,13 @@ async fn a_gateway_cannot_alter_replay_or_invent_an_answer() {
         ("no signing", |_, _, _| Err(Status::unimplemented("Ask"))),
     ];
     let (world, _) = world().await;
-    let earlier = Arc::new(std::sync::Mutex::new(pb::AskResponse::default()));
+    let earlier = Arc::new(parking_lot::Mutex::new(pb::AskResponse::default()));
     let recorded = Arc::clone(&earlier);
     world.cluster.set_gateway(move |_, request, forward| {
-        forward(request).inspect(|reply| *recorded.lock().unwrap() = reply.clone())
+        forward(request).inspect(|reply| *recorded.lock() = reply.clone())
     });
     world.get("/ada/docs/file").await.unwrap();
-    let earlier = earlier.lock().unwrap().clone();
+    let earlier = earlier.lock().clone();
     world.put("/ada/docs/file", b"two").await;
     for (name, attack) in attacks {
         for target in [Method::Read, Method::List, Method::Submit] {
@@ -252,7 +252,7 @@ async fn a_session_that_stays_open_checks_in_the_background() {
     assert!(matches!(world.get("/ada/docs/file").await, Err(ClientError::NotFound { .. })));
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(suspects(world.session.take_contradiction().map_or(Ok(()), Err)), [1].into());
-    assert_eq!(world.cluster.reports.lock().unwrap()[0].rule, "forged");
+    assert_eq!(world.cluster.reports.lock()[0].rule, "forged");
 }
 
 #[tokio::test(start_paused = true)]
@@ -371,10 +371,10 @@ async fn sync_deletes_a_local_file_only_if_two_members_say_that_it_is_gone() {
     let name = Arc::new(std::sync::OnceLock::new());
     let hidden = Arc::clone(&name);
     let payload = |entry: &pb::Entry| entry.entry.clone().unwrap().payload;
-    *world.cluster.on_list.lock().unwrap() = Some(Box::new(move |page| {
+    *world.cluster.on_list.lock() = Some(Box::new(move |page| {
         name.get_or_init(|| payload(&page.entries.pop().unwrap()));
     }));
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(move |response| {
+    *world.cluster.on_read.lock() = Some(Box::new(move |response| {
         for answer in &mut response.answers {
             if let Some(pb::answer::Answer::Walk(walk)) = &mut answer.answer {
                 walk.steps.retain(|step| Some(&payload(step)) != hidden.get());

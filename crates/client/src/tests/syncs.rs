@@ -3,10 +3,11 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coffer_model::object::Role;
 use coffer_proto::v1::answer::Answer;
+use parking_lot::Mutex;
 use tonic::Status;
 
 use super::sharing::{People, names};
@@ -110,13 +111,13 @@ impl Progress for Told {
             Step::Change(why) => format!("~ {} ({why})", difference.path),
             Step::Delete => format!("- {}", difference.path),
         };
-        self.0.lock().unwrap().push(text);
+        self.0.lock().push(text);
     }
 }
 
 impl Told {
     fn sorted(&self) -> Vec<String> {
-        let mut told = std::mem::take(&mut *self.0.lock().unwrap());
+        let mut told = std::mem::take(&mut *self.0.lock());
         told.sort();
         told
     }
@@ -339,11 +340,11 @@ async fn names_that_a_server_hides_cost_no_files() {
     let before = shape(&local);
 
     // A gateway says that the home is empty, and that each name does not exist.
-    *world.cluster.on_list.lock().unwrap() = Some(Box::new(|answer| {
+    *world.cluster.on_list.lock() = Some(Box::new(|answer| {
         answer.entries.clear();
         answer.digests.clear();
     }));
-    *world.cluster.on_read.lock().unwrap() = Some(Box::new(|answer| {
+    *world.cluster.on_read.lock() = Some(Box::new(|answer| {
         for answer in &mut answer.answers {
             if let Some(Answer::Walk(walk)) = &mut answer.answer {
                 walk.steps.clear();
@@ -358,8 +359,8 @@ async fn names_that_a_server_hides_cost_no_files() {
     let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(Silent)).await.unwrap();
     assert_eq!(numbers(&done), [0, 0, names, 0], "{:?}", done.failures);
     assert_eq!(shape(&done.trash.unwrap()), before);
-    *world.cluster.on_list.lock().unwrap() = None;
-    *world.cluster.on_read.lock().unwrap() = None;
+    *world.cluster.on_list.lock() = None;
+    *world.cluster.on_read.lock() = None;
 
     // Neither a sync nor a put takes the trash for the user's files.
     let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(Silent)).await.unwrap();
@@ -441,23 +442,23 @@ async fn nothing_is_removed_before_its_replacement_is_stored() {
         let names_before = names(session, "/ada/t/a").await;
 
         let reject = || Some(Status::invalid_argument("rejected"));
-        *world.cluster.before_put.lock().unwrap() = Some(Box::new(reject));
+        *world.cluster.before_put.lock() = Some(Box::new(reject));
         let failed = upload(&new).await;
         assert_eq!((failed.added, failed.deleted, failed.failed), (0, 0, 2), "{failed:?}");
         assert_eq!(names(session, "/ada/t/a").await, names_before);
         for file in before {
             world.get(&format!("/ada/t/{file}")).await.unwrap();
         }
-        *world.cluster.before_put.lock().unwrap() = None;
+        *world.cluster.before_put.lock() = None;
         assert_eq!(upload(&new).await.deleted, 1);
         assert_same(&world, &new).await;
 
-        *world.cluster.before_get.lock().unwrap() = Some(Box::new(reject));
+        *world.cluster.before_get.lock() = Some(Box::new(reject));
         let failed = download(&old).await;
         assert_eq!((failed.added, failed.deleted, failed.failed), (0, 0, 2), "{failed:?}");
         assert_eq!(files(&old), before);
         assert_eq!(fs::read_dir(old.join("a")).unwrap().count(), names_before.len());
-        *world.cluster.before_get.lock().unwrap() = None;
+        *world.cluster.before_get.lock() = None;
         assert_eq!(files(&download(&old).await.trash.unwrap()).len(), 1);
         assert_eq!(shape(&old), shape(&new));
     }

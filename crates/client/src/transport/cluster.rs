@@ -155,6 +155,10 @@ fn all_bytes(chunks: &[Bytes]) -> usize {
 }
 
 impl Transport for ClusterTransport {
+    fn delegate(&self) -> Option<&dyn Transport> {
+        Some(&*self.gateway)
+    }
+
     fn ask<'a>(
         &'a self,
         session: Option<&'a Credentials>,
@@ -166,123 +170,6 @@ impl Transport for ClusterTransport {
 
     fn change_gateway(&self) {
         self.gateway.change_gateway();
-    }
-
-    fn submit<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::SubmitRequest,
-    ) -> Answer<'a, pb::SubmitResponse> {
-        self.gateway.submit(session, request)
-    }
-
-    fn read<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ReadRequest,
-    ) -> Answer<'a, pb::ReadResponse> {
-        self.gateway.read(session, request)
-    }
-
-    fn list<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListRequest,
-    ) -> Answer<'a, pb::ListResponse> {
-        self.gateway.list(session, request)
-    }
-
-    fn list_versions<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListVersionsRequest,
-    ) -> Answer<'a, pb::ListVersionsResponse> {
-        self.gateway.list_versions(session, request)
-    }
-
-    fn issue_write_ticket<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::IssueWriteTicketRequest,
-    ) -> Answer<'a, pb::IssueWriteTicketResponse> {
-        self.gateway.issue_write_ticket(session, request)
-    }
-
-    fn start_registration(
-        &self,
-        request: pb::StartRegistrationRequest,
-    ) -> Answer<'_, pb::StartRegistrationResponse> {
-        self.gateway.start_registration(request)
-    }
-
-    fn start_login(&self, request: pb::StartLoginRequest) -> Answer<'_, pb::StartLoginResponse> {
-        self.gateway.start_login(request)
-    }
-
-    fn finish_login(&self, request: pb::FinishLoginRequest) -> Answer<'_, pb::FinishLoginResponse> {
-        self.gateway.finish_login(request)
-    }
-
-    fn get_keyring(&self, request: pb::GetKeyringRequest) -> Answer<'_, pb::GetKeyringResponse> {
-        self.gateway.get_keyring(request)
-    }
-
-    fn get_sealed_session(
-        &self,
-        request: pb::GetSealedSessionRequest,
-    ) -> Answer<'_, pb::GetSealedSessionResponse> {
-        self.gateway.get_sealed_session(request)
-    }
-
-    fn get_descriptor(
-        &self,
-        request: pb::GetDescriptorRequest,
-    ) -> Answer<'_, pb::GetDescriptorResponse> {
-        self.gateway.get_descriptor(request)
-    }
-
-    fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {
-        self.gateway.get_status()
-    }
-
-    fn find_home<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::FindHomeRequest,
-    ) -> Answer<'a, pb::FindHomeResponse> {
-        self.gateway.find_home(session, request)
-    }
-
-    fn list_events<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::ListEventsRequest,
-    ) -> Answer<'a, pb::ListEventsResponse> {
-        self.gateway.list_events(session, request)
-    }
-
-    fn list_findings<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::ListFindingsRequest,
-    ) -> Answer<'a, pb::ListFindingsResponse> {
-        self.gateway.list_findings(session, request)
-    }
-
-    fn watch_file<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::WatchFileRequest,
-    ) -> Answer<'a, pb::WatchFileResponse> {
-        self.gateway.watch_file(session, request)
-    }
-
-    fn report_finding<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ReportFindingRequest,
-    ) -> Answer<'a, pb::ReportFindingResponse> {
-        self.gateway.report_finding(session, request)
     }
 
     fn put_chunks<'a>(

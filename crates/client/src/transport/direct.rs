@@ -10,8 +10,8 @@
 //! pauses that grow while calls go on to break.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -22,11 +22,12 @@ use coffer_model::text::one_line;
 use coffer_proto::v1 as pb;
 use coffer_replication::{Check, Connections, Failure, Node, Spread, View};
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect, connect_lazy, host_of};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::process::shutdown::Shutdown;
 use coffer_service::tls::client_config_without_certificate;
 use coffer_service::tls::process_id::ProcessId;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::{Semaphore, watch};
@@ -176,7 +177,7 @@ impl Direct {
     pub(super) fn out_of_reach() -> Status {
         let message = "the storage nodes are unreachable from this machine or do not accept client connections; use \
              --route gateway";
-        status(Code::Unavailable, "TOO_FEW_NODES", message, &[])
+        status(Code::Unavailable, Reason::TooFewNodes, message, &[])
     }
 
     pub(super) async fn put(
@@ -229,7 +230,7 @@ impl Direct {
         // Where nobody else can be asked, it counts that every node says it does not have it.
         if patience == Patience::Short && data.iter().any(Bytes::is_empty) {
             let message = "no reachable storage node has the chunk";
-            let missing = status(Code::Unavailable, "TOO_FEW_NODES", message, &[]);
+            let missing = status(Code::Unavailable, Reason::TooFewNodes, message, &[]);
             return Tried::Failed(missing);
         }
         let fetched = request.chunk_ids.iter().cloned().zip(data);
@@ -257,7 +258,7 @@ impl Direct {
             // A gateway may reach those that did not answer.
             Tried::Done(answer) if patience == Patience::Short && !answer.unknown.is_empty() => {
                 let message = "too few storage nodes confirmed that they hold the chunks";
-                Tried::Failed(status(Code::Unavailable, "TOO_FEW_NODES", message, &[]))
+                Tried::Failed(status(Code::Unavailable, Reason::TooFewNodes, message, &[]))
             }
             renewed => renewed,
         }
@@ -290,7 +291,7 @@ impl Direct {
         call: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
         timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             (state.found, state.looked) = (None, Some(Instant::now()));
             state.misses = state.misses.saturating_add(1);
             let slow = Status::deadline_exceeded("the storage nodes timed out");
@@ -306,7 +307,7 @@ impl Direct {
             Err(Failure::Moved) => {
                 self.look_again();
                 let message = "the storage layout has changed";
-                Tried::Failed(status(Code::Unavailable, "LAYOUT_CHANGED", message, &[]))
+                Tried::Failed(status(Code::Unavailable, Reason::LayoutChanged, message, &[]))
             }
         }
     }
@@ -315,7 +316,7 @@ impl Direct {
     async fn found(self: &Arc<Self>, patience: Patience) -> Option<Arc<Found>> {
         self.look_if_due(patience);
         let (known, looked) = {
-            let state = self.state();
+            let state = self.state.lock();
             (state.found.clone(), state.looked)
         };
         let mut looks = self.looks.subscribe();
@@ -327,22 +328,22 @@ impl Direct {
             Patience::UntilKnown => LOOK_TIMEOUT,
         };
         let seen = *looks.borrow_and_update();
-        if self.state().looking {
+        if self.state.lock().looking {
             // Whatever this comes to, what is known then is what counts.
             let _ = timeout(wait, looks.wait_for(|count| *count > seen)).await;
         }
-        self.state().found.clone()
+        self.state.lock().found.clone()
     }
 
     /// Begins to look for the nodes, whatever time it is.
     fn look_again(self: &Arc<Self>) {
-        self.state().looked = None;
+        self.state.lock().looked = None;
         self.look_if_due(Patience::Short);
     }
 
     /// Begins to look for the nodes, if it is time to.
     fn look_if_due(self: &Arc<Self>, patience: Patience) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let pause = match &state.found {
             Some(found) if found.is_whole() => FRESH_FOR,
             _ if patience == Patience::UntilKnown => AGAIN_AT_ONCE,
@@ -363,7 +364,7 @@ impl Direct {
 
     /// Takes up what was found.
     fn learn(&self, looked: Result<(Followed, Option<Found>), String>, former: Option<Arc<Found>>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.looking = false;
         let was_broken = former.is_some_and(|former| !former.is_whole());
         match looked {
@@ -385,14 +386,14 @@ impl Direct {
         mut followed: Followed,
         former: Option<&Found>,
     ) -> Result<(Followed, Option<Found>), String> {
-        let told = self.gateway.get_status().await;
+        let told = self.gateway.get_status(None, pb::GetStatusRequest {}).await;
         let told = told.map_err(|error| one_line(error.message()).into_owned())?;
         if told.nodes.iter().all(|node| node.client_address.is_empty()) {
             return Ok((followed, None));
         }
         let known_number = followed.descriptor.number;
         let request = pb::GetDescriptorRequest { known_number };
-        let records = self.gateway.get_descriptor(request).await;
+        let records = self.gateway.get_descriptor(None, request).await;
         let records = records.map_err(|error| one_line(error.message()).into_owned())?;
         let text = |error: &dyn std::fmt::Display| error.to_string();
         followed.follow(&self.cluster, &records.successors).map_err(|error| text(&error))?;
@@ -443,10 +444,6 @@ impl Direct {
         tracing::debug!(open = count, reached = reached.len(), "storage nodes within reach");
         let view = View::new(layout, formers, reached.into_iter().map(|(node, _)| node));
         Ok((followed, Some(Found { view, addresses, silent, open: count })))
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,18 +3,20 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use coffer_model::answer::Method;
 use coffer_model::id::ChunkId;
 use coffer_model::session::PROOF_HEADER;
+use coffer_proto::rpcs::Retry;
 use coffer_proto::v1::admin_service_client::AdminServiceClient;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::v1::login_service_client::LoginServiceClient;
-use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, v1 as pb};
+use coffer_proto::v1::peers_service_client::PeersServiceClient;
+use coffer_proto::{InPieces, MESSAGE_BYTES_MAX, unary_rpcs, v1 as pb};
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::pieces::attach;
@@ -91,83 +93,6 @@ impl GatewayTransport {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    pub(crate) async fn change_descriptor(
-        &self,
-        request: pb::ChangeDescriptorRequest,
-    ) -> Result<pb::ChangeDescriptorResponse, Status> {
-        let send = move |connections: &Connections, request| {
-            let mut client = admin(connections);
-            async move { client.change_descriptor(request).await }
-        };
-        self.call(None, CALL_TIMEOUT, request, send).await
-    }
-
-    pub(crate) async fn change_layout(
-        &self,
-        request: pb::ChangeLayoutRequest,
-    ) -> Result<pb::ChangeLayoutResponse, Status> {
-        let send = move |connections: &Connections, request| {
-            let mut client = admin(connections);
-            async move { client.change_layout(request).await }
-        };
-        self.call(None, CALL_TIMEOUT, request, send).await
-    }
-
-    pub(crate) async fn give_order(
-        &self,
-        request: pb::GiveOrderRequest,
-    ) -> Result<pb::GiveOrderResponse, Status> {
-        let send = move |connections: &Connections, request| {
-            let mut client = admin(connections);
-            async move { client.give_order(request).await }
-        };
-        self.call(None, CALL_TIMEOUT, request, send).await
-    }
-
-    pub(crate) async fn list_users(
-        &self,
-        request: pb::ListUsersRequest,
-    ) -> Result<pb::ListUsersResponse, Status> {
-        let send = move |connections: &Connections, request| {
-            let mut client = admin(connections);
-            async move { client.list_users(request).await }
-        };
-        self.call(None, CALL_TIMEOUT, request, send).await
-    }
-
-    pub(crate) async fn expect_finding(
-        &self,
-        request: pb::ExpectFindingRequest,
-    ) -> Result<pb::ExpectFindingResponse, Status> {
-        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
-            let mut client = audit(connections);
-            async move { client.expect_finding(request).await }
-        })
-        .await
-    }
-
-    pub(crate) async fn list_watched_files(
-        &self,
-        request: pb::ListWatchedFilesRequest,
-    ) -> Result<pb::ListWatchedFilesResponse, Status> {
-        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
-            let mut client = audit(connections);
-            async move { client.list_watched_files(request).await }
-        })
-        .await
-    }
-
-    pub(crate) async fn unwatch_file(
-        &self,
-        request: pb::UnwatchFileRequest,
-    ) -> Result<pb::UnwatchFileResponse, Status> {
-        self.call(None, CALL_TIMEOUT, request, move |connections: &Connections, request| {
-            let mut client = audit(connections);
-            async move { client.unwatch_file(request).await }
-        })
-        .await
-    }
-
     /// Sends `message` until it is answered, its failure is final, or time is up.
     pub(super) async fn call<M: Clone, R, F>(
         &self,
@@ -232,12 +157,13 @@ impl GatewayTransport {
     /// What the caller is told whose proof is of another time for every gateway: which clock is wrong, as far as the
     /// cluster can be asked.
     async fn whose_clock(&self, address: &str, refusal: Status) -> Status {
-        let cluster = tokio::time::timeout(CALL_TIMEOUT, self.get_status()).await;
+        let cluster =
+            tokio::time::timeout(CALL_TIMEOUT, self.get_status(None, pb::GetStatusRequest {}))
+                .await;
         let (Ok(Ok(cluster)), Some(server)) = (cluster, server_time(&refusal)) else {
             return refusal;
         };
-        let own = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let own = u64::try_from(own.as_millis()).unwrap_or(u64::MAX);
+        let own = coffer_service::clock::now_ms();
         wrong_clock(address, server, own, cluster.log_time_ms).unwrap_or(refusal)
     }
 }
@@ -278,7 +204,37 @@ fn audit(connections: &Connections) -> AuditServiceClient<Channel> {
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
 }
 
+fn peers(connections: &Connections) -> PeersServiceClient<Channel> {
+    PeersServiceClient::new(connections.directory.clone())
+}
+
+/// Defines a method that calls the gateway, with retries and failover.
+macro_rules! call_gateway {
+    ($service:ident, $method:ident($request:ident) -> $response:ident, $auth:ident, $retry:ident) => {
+        fn $method<'a>(
+            &'a self,
+            session: Option<&'a Credentials>,
+            request: pb::$request,
+        ) -> Answer<'a, pb::$response> {
+            if Retry::$retry == Retry::OtherGateway {
+                self.servers.leave(self.servers.current().0);
+            }
+            Box::pin(self.call(
+                session,
+                CALL_TIMEOUT,
+                request,
+                |connections: &Connections, request| {
+                    let mut client = $service(connections);
+                    async move { client.$method(request).await }
+                },
+            ))
+        }
+    };
+}
+
 impl Transport for GatewayTransport {
+    unary_rpcs!([directory, login, cluster, admin, audit, peers], call_gateway);
+
     fn ask<'a>(
         &'a self,
         session: Option<&'a Credentials>,
@@ -305,261 +261,6 @@ impl Transport for GatewayTransport {
     fn change_gateway(&self) {
         self.servers.reconnect();
         self.servers.leave(self.servers.current().0);
-    }
-
-    fn submit<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::SubmitRequest,
-    ) -> Answer<'a, pb::SubmitResponse> {
-        Box::pin(self.call(
-            session,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = directory(connections);
-                async move { client.submit(request).await }
-            },
-        ))
-    }
-
-    fn read<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ReadRequest,
-    ) -> Answer<'a, pb::ReadResponse> {
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = directory(connections);
-                async move { client.read(request).await }
-            },
-        ))
-    }
-
-    fn list<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListRequest,
-    ) -> Answer<'a, pb::ListResponse> {
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = directory(connections);
-                async move { client.list(request).await }
-            },
-        ))
-    }
-
-    fn list_versions<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListVersionsRequest,
-    ) -> Answer<'a, pb::ListVersionsResponse> {
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = directory(connections);
-                async move { client.list_versions(request).await }
-            },
-        ))
-    }
-
-    fn issue_write_ticket<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::IssueWriteTicketRequest,
-    ) -> Answer<'a, pb::IssueWriteTicketResponse> {
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = directory(connections);
-                async move { client.issue_write_ticket(request).await }
-            },
-        ))
-    }
-
-    fn start_registration(
-        &self,
-        request: pb::StartRegistrationRequest,
-    ) -> Answer<'_, pb::StartRegistrationResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = login(connections);
-                async move { client.start_registration(request).await }
-            },
-        ))
-    }
-
-    fn start_login(&self, request: pb::StartLoginRequest) -> Answer<'_, pb::StartLoginResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = login(connections);
-                async move { client.start_login(request).await }
-            },
-        ))
-    }
-
-    fn finish_login(&self, request: pb::FinishLoginRequest) -> Answer<'_, pb::FinishLoginResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = login(connections);
-                async move { client.finish_login(request).await }
-            },
-        ))
-    }
-
-    fn get_keyring(&self, request: pb::GetKeyringRequest) -> Answer<'_, pb::GetKeyringResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = login(connections);
-                async move { client.get_keyring(request).await }
-            },
-        ))
-    }
-
-    fn get_sealed_session(
-        &self,
-        request: pb::GetSealedSessionRequest,
-    ) -> Answer<'_, pb::GetSealedSessionResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = login(connections);
-                async move { client.get_sealed_session(request).await }
-            },
-        ))
-    }
-
-    fn get_descriptor(
-        &self,
-        request: pb::GetDescriptorRequest,
-    ) -> Answer<'_, pb::GetDescriptorResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = cluster(connections);
-                async move { client.get_descriptor(request).await }
-            },
-        ))
-    }
-
-    fn get_status(&self) -> Answer<'_, pb::GetStatusResponse> {
-        Box::pin(self.call(
-            None,
-            CALL_TIMEOUT,
-            pb::GetStatusRequest {},
-            move |connections: &Connections, request| {
-                let mut client = cluster(connections);
-                async move { client.get_status(request).await }
-            },
-        ))
-    }
-
-    fn find_home<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::FindHomeRequest,
-    ) -> Answer<'a, pb::FindHomeResponse> {
-        Box::pin(self.call(
-            session,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = admin(connections);
-                async move { client.find_home(request).await }
-            },
-        ))
-    }
-
-    fn list_events<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::ListEventsRequest,
-    ) -> Answer<'a, pb::ListEventsResponse> {
-        Box::pin(self.call(
-            session,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = audit(connections);
-                async move { client.list_events(request).await }
-            },
-        ))
-    }
-
-    fn list_findings<'a>(
-        &'a self,
-        session: Option<&'a Credentials>,
-        request: pb::ListFindingsRequest,
-    ) -> Answer<'a, pb::ListFindingsResponse> {
-        Box::pin(self.call(
-            session,
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = audit(connections);
-                async move { client.list_findings(request).await }
-            },
-        ))
-    }
-
-    fn watch_file<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::WatchFileRequest,
-    ) -> Answer<'a, pb::WatchFileResponse> {
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = audit(connections);
-                async move { client.watch_file(request).await }
-            },
-        ))
-    }
-
-    fn report_finding<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ReportFindingRequest,
-    ) -> Answer<'a, pb::ReportFindingResponse> {
-        // The current gateway may be the one that is accused.
-        self.servers.leave(self.servers.current().0);
-        Box::pin(self.call(
-            Some(session),
-            CALL_TIMEOUT,
-            request,
-            move |connections: &Connections, request| {
-                let mut client = audit(connections);
-                async move { client.report_finding(request).await }
-            },
-        ))
     }
 
     fn peers(&self) -> Option<&dyn PeersTransport> {

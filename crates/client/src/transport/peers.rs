@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::peers_service_client::PeersServiceClient;
-use coffer_service::grpc::channel::{Channel, host_of};
+use coffer_service::grpc::channel::host_of;
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use tonic::Status;
@@ -12,13 +12,13 @@ use tonic::Status;
 use crate::transport::gateway::GatewayTransport;
 use crate::transport::repeat::CALL_TIMEOUT;
 use crate::transport::servers::Connections;
-use crate::transport::{Answer, Credentials};
+use crate::transport::{Answer, Credentials, Transport};
 
 /// Who comes and goes, as it happens.
 pub type PeerEvents = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
 
 /// The calls about people's machines that take the proof of a session.
-pub trait PeersTransport: Send + Sync {
+pub trait PeersTransport: Transport {
     /// Whether the gateway is on this machine, so that its peers may be too.
     fn is_on_loopback(&self) -> bool;
     /// The address of the gateway, and what its certificate is good for where that is not its host.
@@ -27,46 +27,12 @@ pub trait PeersTransport: Send + Sync {
     }
     /// Has the next calls use new connections.
     fn reconnect(&self) {}
-    /// Says that this machine is there.
-    fn heartbeat<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::HeartbeatRequest,
-    ) -> Answer<'a, pb::HeartbeatResponse>;
-    /// Lists those that are online.
-    fn list_peers<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListPeersRequest,
-    ) -> Answer<'a, pb::ListPeersResponse>;
     /// Tells who comes and goes.
     fn watch_peers<'a>(
         &'a self,
         session: &'a Credentials,
         request: pb::WatchPeersRequest,
     ) -> Answer<'a, PeerEvents>;
-    /// Says who has files.
-    fn find_sources<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::FindSourcesRequest,
-    ) -> Answer<'a, pb::FindSourcesResponse>;
-    /// Says which sessions are not to be served.
-    fn check_sessions<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::CheckSessionsRequest,
-    ) -> Answer<'a, pb::CheckSessionsResponse>;
-    /// Tells somebody that there is a message.
-    fn notify<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::NotifyRequest,
-    ) -> Answer<'a, pb::NotifyResponse>;
-}
-
-fn client(connections: &Connections) -> PeersServiceClient<Channel> {
-    PeersServiceClient::new(connections.directory.clone())
 }
 
 impl PeersTransport for GatewayTransport {
@@ -82,28 +48,6 @@ impl PeersTransport for GatewayTransport {
     fn is_on_loopback(&self) -> bool {
         let host = host_of(self.address());
         host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
-    }
-
-    fn heartbeat<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::HeartbeatRequest,
-    ) -> Answer<'a, pb::HeartbeatResponse> {
-        Box::pin(self.call(Some(session), CALL_TIMEOUT, request, move |connections, request| {
-            let mut client = client(connections);
-            async move { client.heartbeat(request).await }
-        }))
-    }
-
-    fn list_peers<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::ListPeersRequest,
-    ) -> Answer<'a, pb::ListPeersResponse> {
-        Box::pin(self.call(Some(session), CALL_TIMEOUT, request, move |connections, request| {
-            let mut client = client(connections);
-            async move { client.list_peers(request).await }
-        }))
     }
 
     fn watch_peers<'a>(
@@ -123,38 +67,5 @@ impl PeersTransport for GatewayTransport {
             );
             Ok(events.await?.boxed())
         })
-    }
-
-    fn find_sources<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::FindSourcesRequest,
-    ) -> Answer<'a, pb::FindSourcesResponse> {
-        Box::pin(self.call(Some(session), CALL_TIMEOUT, request, move |connections, request| {
-            let mut client = client(connections);
-            async move { client.find_sources(request).await }
-        }))
-    }
-
-    fn check_sessions<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::CheckSessionsRequest,
-    ) -> Answer<'a, pb::CheckSessionsResponse> {
-        Box::pin(self.call(Some(session), CALL_TIMEOUT, request, move |connections, request| {
-            let mut client = client(connections);
-            async move { client.check_sessions(request).await }
-        }))
-    }
-
-    fn notify<'a>(
-        &'a self,
-        session: &'a Credentials,
-        request: pb::NotifyRequest,
-    ) -> Answer<'a, pb::NotifyResponse> {
-        Box::pin(self.call(Some(session), CALL_TIMEOUT, request, move |connections, request| {
-            let mut client = client(connections);
-            async move { client.notify(request).await }
-        }))
     }
 }

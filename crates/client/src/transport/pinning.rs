@@ -233,7 +233,7 @@ async fn get_descriptor(
     transport: &dyn Transport,
     known_number: u64,
 ) -> Result<pb::GetDescriptorResponse, ClientError> {
-    let answer = transport.get_descriptor(pb::GetDescriptorRequest { known_number }).await;
+    let answer = transport.get_descriptor(None, pb::GetDescriptorRequest { known_number }).await;
     answer.map_err(|status| ClientError::of_status(&status))
 }
 

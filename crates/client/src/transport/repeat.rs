@@ -1,12 +1,12 @@
 //! Repeating a call whose failure may pass. A leader or a storage node that dies is replaced within half
 //! a minute, so it does not show.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::retry::{Backoff, Jitter, Verdict};
-use coffer_service::grpc::status::reason_of;
+use coffer_service::grpc::status::{Reason, known_reason};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -29,15 +29,15 @@ const BACKOFF: Backoff =
 /// top of that, and those who are asked have nothing else to do.
 const ELECTION: Backoff = Backoff { max: Duration::from_millis(250), ..BACKOFF };
 /// The reasons that tell of it.
-const OF_ELECTIONS: [&str; 3] = ["NOT_LEADER", "NO_QUORUM", "STOPPING"];
+const OF_ELECTIONS: [Reason; 3] = [Reason::NotLeader, Reason::NoQuorum, Reason::Stopping];
 
 pub(super) fn timed_out() -> Status {
     Status::deadline_exceeded("request timed out")
 }
 
 fn backoff(status: &Status) -> &'static Backoff {
-    match reason_of(status) {
-        Some(reason) if OF_ELECTIONS.contains(&reason.code.as_str()) => &ELECTION,
+    match known_reason(status) {
+        Some(reason) if OF_ELECTIONS.contains(&reason) => &ELECTION,
         _ => &BACKOFF,
     }
 }
@@ -114,7 +114,7 @@ impl Repeats {
                 Verdict::TryAgainAfter(delay) => delay,
             };
             let delay = {
-                let mut jitter = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut jitter = self.0.lock();
                 backoff(&answer).delay(attempt, &mut jitter)
             };
             let Some(delay) = delay.map(|delay| delay.max(asked)) else { return Err(answer) };

@@ -6,14 +6,15 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
+use coffer_model::session::SERVER_TIME;
 use coffer_service::grpc::channel::{Channel, ChannelError, ChannelOptions, connect_lazy, host_of};
 use coffer_service::grpc::slow::Progress;
-use coffer_service::grpc::status::{is_retryable, reason_of, status};
+use coffer_service::grpc::status::{Reason, is_retryable, known_reason, reason_of, status};
+use parking_lot::{Mutex, RwLock};
 use rustls::ClientConfig;
 use tokio::time::timeout;
 use tonic::{Code, Status};
@@ -87,7 +88,7 @@ impl Connections {
 impl Server {
     fn reconnect(&self, tls: &Arc<ClientConfig>) {
         if let Ok(anew) = Connections::to(&self.address, &self.name, tls) {
-            *self.connections.write().unwrap_or_else(PoisonError::into_inner) = anew;
+            *self.connections.write() = anew;
         }
     }
 }
@@ -114,14 +115,13 @@ impl Servers {
     /// The server to ask, by its number, and the connections to it.
     pub(super) fn current(&self) -> (usize, Connections) {
         let at = self.at.load(Ordering::Relaxed);
-        let connections =
-            self.servers[at].connections.read().unwrap_or_else(PoisonError::into_inner);
+        let connections = self.servers[at].connections.read();
         (at, connections[usize::from(self.is_slow())].clone())
     }
 
     /// Whether the link to the gateways counts as slow.
     pub(super) fn is_slow(&self) -> bool {
-        let ended = self.slow_call.lock().unwrap_or_else(PoisonError::into_inner);
+        let ended = self.slow_call.lock();
         ended.is_some_and(|ended| ended.elapsed() < SLOW_FOR)
     }
 
@@ -132,9 +132,7 @@ impl Servers {
         patience: Duration,
         call: impl Future<Output = Result<R, Status>>,
     ) -> Result<R, Status> {
-        let note_slow = || {
-            *self.slow_call.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now())
-        };
+        let note_slow = || *self.slow_call.lock() = Some(Instant::now());
         let Some(progress) = &connections.progress else {
             let start = Instant::now();
             let answer = timeout(patience, call).await.unwrap_or_else(|_| Err(timed_out()));
@@ -208,7 +206,7 @@ impl Servers {
 
 /// Whether a server found that a proof is of another time: its clock and this machine's differ.
 pub(super) fn is_of_another_time(refusal: &Status) -> bool {
-    reason_of(refusal).is_some_and(|reason| reason.code == PROOF_EXPIRED)
+    known_reason(refusal) == Some(Reason::SessionProofExpired)
 }
 
 /// What a server's clock said when it refused a proof, in milliseconds since the Unix epoch.
@@ -229,7 +227,7 @@ pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) ->
         "the clock of the gateway at {address} is {minutes} minutes {direction} the cluster's; this machine's \
          clock is correct, so ask the administrator to fix the gateway's"
     );
-    Some(status(Code::Unavailable, "GATEWAY_CLOCK", &text, &[]))
+    Some(status(Code::Unavailable, Reason::GatewayClock, &text, &[]))
 }
 
 #[cfg(test)]
@@ -243,7 +241,7 @@ mod tests {
     const NOON_MS: u64 = 1_800_000_000_000;
 
     fn refusal() -> Status {
-        status(Code::Unauthenticated, PROOF_EXPIRED, "of another time", &[])
+        status(Code::Unauthenticated, Reason::SessionProofExpired, "of another time", &[])
     }
 
     /// Goal: another gateway is asked where that may help, and nowhere else. Method: each kind of failure.
@@ -252,7 +250,7 @@ mod tests {
         let tls = Arc::new(client_config_without_certificate(&[]).unwrap());
         let servers = Servers::new("a:1,b:1,c:1", "", tls).unwrap();
         let (first, _) = servers.current();
-        let not_found = status(Code::NotFound, "NOT_FOUND", "no such thing", &[]);
+        let not_found = status(Code::NotFound, Reason::NotFound, "no such thing", &[]);
         servers.failed(first, &not_found);
         assert_eq!(servers.current().0, first);
         servers.failed(first, &Status::unavailable("nobody there"));

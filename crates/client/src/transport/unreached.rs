@@ -1,14 +1,15 @@
 //! Why no gateway answers, in words for whoever has to mend it; and that somebody is waiting for one.
 
 use std::error::Error;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use coffer_service::grpc::probe::{ShownError, distrust};
-use coffer_service::grpc::status::{cause_of, reason_of, status};
+use coffer_service::grpc::status::{Reason, cause_of, reason_of, status};
+use parking_lot::Mutex;
 use tonic::{Code, Status};
 
-use crate::types::error::{NO_CONNECTION, NOT_TRUSTED, SERVER};
+use crate::types::error::SERVER;
 
 /// So many attempts find that a server is not trusted before that is believed: it may be getting another certificate.
 pub(super) const DISTRUSTED_MIN: usize = 4;
@@ -29,7 +30,7 @@ pub fn when_waiting(listener: impl Fn(&str) + Send + Sync + 'static) {
 /// Tells whoever waits, unless that was done just now.
 pub(super) fn tell(address: &str, failure: &Status) {
     let Some(listener) = LISTENER.get() else { return };
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut told = TOLD.lock();
     if told.is_some_and(|told| told.elapsed() < TELL_EVERY) {
         return;
     }
@@ -41,7 +42,12 @@ pub(super) fn tell(address: &str, failure: &Status) {
 pub(super) fn distrusted(address: &str, failure: &Status) -> Option<Status> {
     let why = distrust(failure.source()?)?;
     let text = format!("{why}; {}", way_out(&why));
-    Some(status(Code::FailedPrecondition, NOT_TRUSTED, &text, &[(SERVER, address.to_owned())]))
+    Some(status(
+        Code::FailedPrecondition,
+        Reason::NotTrusted,
+        &text,
+        &[(SERVER, address.to_owned())],
+    ))
 }
 
 /// The same failure with the address in it, if nobody answered there.
@@ -52,7 +58,7 @@ pub(super) fn named(address: &str, failure: Status) -> Status {
         return failure;
     }
     let metadata = [(SERVER, address.to_owned())];
-    status(Code::Unavailable, NO_CONNECTION, &cause_of(&failure), &metadata)
+    status(Code::Unavailable, Reason::NoConnection, &cause_of(&failure), &metadata)
 }
 
 /// What to do about a server that is not trusted.

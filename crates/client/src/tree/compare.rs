@@ -119,7 +119,6 @@ async fn has_content(session: &Session, found: &Found, local: Source) -> Result<
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
     use crate::local::dir::LocalDir;

@@ -5,10 +5,11 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::mem::take;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::object::Kind;
+use parking_lot::Mutex;
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::{Instant, sleep_until};
 
@@ -172,7 +173,7 @@ impl Fetcher {
 
     async fn publish(&self, into: &Filling, arrival: Arrival) -> Result<(), ClientError> {
         let (reply, mut result) = oneshot::channel();
-        let waiting = || self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiting = || self.waiting.lock();
         waiting().entry(into.dir.device()).or_default().push((arrival, reply));
         let mut turn = self.turn.lock().await;
         match result.try_recv() {

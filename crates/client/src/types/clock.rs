@@ -4,11 +4,11 @@
 //! No time is taken that this machine's clock has not come to yet. A server that got a change signed for next year could
 //! keep it, and hand it in when it does harm.
 
-use std::sync::{Mutex, PoisonError};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::time::LogTime;
+use parking_lot::Mutex;
 
 /// How long a bundle is good for: long enough for every retry, half of what is allowed.
 const NOT_AFTER_MS: u64 = 60 * 1000;
@@ -23,7 +23,7 @@ impl LogClock {
     pub(crate) fn note(&self, ms: u64) -> bool {
         let can_be = (1..=own_ms().saturating_add(CLOCK_SKEW_MS_MAX)).contains(&ms);
         if can_be {
-            let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest = self.0.lock();
             *latest = Some((LogTime::from_unix_ms(ms), Instant::now()));
         }
         can_be
@@ -31,7 +31,7 @@ impl LogClock {
 
     /// Log time now, as far as known; by this machine's clock before the first answer.
     pub(crate) fn now(&self) -> LogTime {
-        match *self.0.lock().unwrap_or_else(PoisonError::into_inner) {
+        match *self.0.lock() {
             Some((time, at)) => time.plus_ms(millis(at.elapsed())),
             None => LogTime::from_unix_ms(own_ms()),
         }
@@ -53,7 +53,7 @@ pub(crate) fn differs(server_unix_ms: Option<u64>) -> String {
 
 /// What this machine's clock says.
 pub(crate) fn own_ms() -> u64 {
-    millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
+    coffer_service::clock::now_ms()
 }
 
 fn millis(duration: std::time::Duration) -> u64 {
@@ -62,7 +62,7 @@ fn millis(duration: std::time::Duration) -> u64 {
 
 /// This machine's clock, as files have it.
 pub(crate) fn now_ns() -> i64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = coffer_service::clock::since_epoch();
     i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)
 }
 

@@ -12,23 +12,15 @@ use coffer_model::encoding::{Malformed, decode};
 use coffer_model::name::{NameError, RemotePath, UserName};
 use coffer_model::op::Rejection;
 use coffer_model::proposal::ProposalError;
-use coffer_model::session::{PROOF_EXPIRED, SERVER_TIME};
+use coffer_model::session::SERVER_TIME;
 use coffer_model::text::one_line;
-use coffer_service::grpc::status::{Reason, is_retryable, reason_of};
+use coffer_service::grpc::status::{ErrorInfo, Reason, is_retryable, known_reason, reason_of};
 use tonic::{Code, Status};
 
 use crate::types::clock;
 use crate::types::filter::is_spare;
 use crate::types::proxy::explained;
 
-/// The reason of a status that carries a [`BundleRejection`].
-const BUNDLE_REJECTED: &str = "BUNDLE_REJECTED";
-/// The reason of a status that says the cluster is behind what the caller has seen, and stays so.
-const BEHIND: &str = "BEHIND";
-/// The reason of a status that says that a name was tried too often.
-const TOO_MANY_ATTEMPTS: &str = "TOO_MANY_ATTEMPTS";
-/// The reason of a status that says a listing has to begin anew.
-const SNAPSHOT_GONE: &str = "SNAPSHOT_GONE";
 /// How this module begins the detail of [`ClientError::Unavailable`] for a full disk.
 const OUT_OF_SPACE: &str = "the cluster is out of space";
 
@@ -279,7 +271,7 @@ pub enum ClientError {
 }
 
 /// The server that a reason names.
-fn server_of(reason: Option<&Reason>) -> String {
+fn server_of(reason: Option<&ErrorInfo>) -> String {
     let server = reason.and_then(|reason| reason.metadata.get(SERVER));
     server.map_or_else(|| "the gateway".to_owned(), |server| one_line(server).into_owned())
 }
@@ -366,40 +358,42 @@ impl ClientError {
     pub fn of_status(status: &Status) -> Self {
         let detail = explained(one_line(status.message()).into_owned());
         let reason = reason_of(status);
-        match reason.as_ref().map(|reason| reason.code.as_str()) {
-            Some(PROOF_EXPIRED) => {
+        match reason.as_ref().and_then(|reason| Reason::parse(&reason.code)) {
+            Some(Reason::SessionProofExpired) => {
                 let servers =
                     reason.as_ref().and_then(|it| it.metadata.get(SERVER_TIME)?.parse().ok());
                 return Self::Clock { differs: clock::differs(servers) };
             }
-            Some(BEHIND) => return Self::RolledBack { what: detail },
-            Some(TOO_MANY_ATTEMPTS) => return Self::TooManyAttempts,
+            Some(Reason::Behind) => return Self::RolledBack { what: detail },
+            Some(Reason::TooManyAttempts) => return Self::TooManyAttempts,
             // A question of a kind that the server does not know.
-            Some("QUERIES") => return Self::OtherRelease,
-            Some("PAGE_TOKEN_INVALID") => return Self::WrongPageToken,
-            Some("DENIED") => return Self::Denied { what: "it is not shared with you".to_owned() },
-            Some("PURGED") => return Self::Purged,
-            Some("NO_HISTORY") => {
+            Some(Reason::Queries) => return Self::OtherRelease,
+            Some(Reason::PageTokenInvalid) => return Self::WrongPageToken,
+            Some(Reason::Denied) => {
+                return Self::Denied { what: "it is not shared with you".to_owned() };
+            }
+            Some(Reason::Purged) => return Self::Purged,
+            Some(Reason::NoHistory) => {
                 let what = "no history is available for that time: it is not retained, or you did not have access then";
                 return Self::Invalid { what: what.to_owned() };
             }
-            Some(NOT_TRUSTED) => {
+            Some(Reason::NotTrusted) => {
                 return Self::Connect { server: server_of(reason.as_ref()), why: detail };
             }
-            Some(NO_CONNECTION) => {
+            Some(Reason::NoConnection) => {
                 let server = server_of(reason.as_ref());
                 let detail = format!(
                     "{server}: {detail}; check the address and that the gateway is running"
                 );
                 return Self::Unavailable { detail };
             }
-            Some("DISK_FULL" | "CAPACITY_FULL") => {
+            Some(Reason::DiskFull | Reason::CapacityFull) => {
                 let detail = format!(
                     "{OUT_OF_SPACE}: {detail}; ask an administrator to add or free space (see `coffer df`)"
                 );
                 return Self::Unavailable { detail };
             }
-            Some("NOT_LEADER" | "NO_QUORUM") => {
+            Some(Reason::NotLeader | Reason::NoQuorum) => {
                 let detail = "the metadata members have no leader; a majority must be running (check with `coffer doctor`)";
                 return Self::Unavailable { detail: detail.to_owned() };
             }
@@ -465,14 +459,14 @@ impl ClientError {
 
 /// The rejection of a whole bundle, if that is what a status carries.
 pub(crate) fn bundle_rejection(status: &Status) -> Option<BundleRejection> {
-    let reason = reason_of(status).filter(|reason| reason.code == BUNDLE_REJECTED)?;
+    let reason = reason_of(status).filter(|reason| reason.code == Reason::BundleRejected)?;
     let bytes = hex::decode(reason.metadata.get("rejection")?).ok()?;
     decode("bundle rejection", &bytes).ok()
 }
 
 /// Whether a listing's snapshot is gone, so that it has to begin anew.
 pub(crate) fn is_snapshot_gone(status: &Status) -> bool {
-    reason_of(status).is_some_and(|reason| reason.code == SNAPSHOT_GONE)
+    known_reason(status) == Some(Reason::SnapshotGone)
 }
 
 /// Whether a call failed over its ticket, so that a fresh one may help.
@@ -485,7 +479,7 @@ pub(crate) fn is_ticket_refused(status: &Status) -> bool {
 
 /// Whether it was refused because its time was over.
 pub(crate) fn is_ticket_expired(status: &Status) -> bool {
-    reason_of(status).is_some_and(|reason| reason.code == "TICKET_EXPIRED")
+    known_reason(status) == Some(Reason::TicketExpired)
 }
 
 impl From<ProofFailure> for ClientError {
@@ -524,12 +518,6 @@ impl From<CryptoError> for ClientError {
     }
 }
 
-/// The reason of a failure that stays until somebody does something.
-pub(crate) const NOT_TRUSTED: &str = "NOT_TRUSTED";
-
-/// The reason where nobody answers.
-pub(crate) const NO_CONNECTION: &str = "NO_CONNECTION";
-
 /// The server that a failure is about.
 pub(crate) const SERVER: &str = "server";
 
@@ -550,7 +538,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_not_reported_as_an_outage() {
-        for reason in ["DISK_FULL", "CAPACITY_FULL"] {
+        for reason in [Reason::DiskFull, Reason::CapacityFull] {
             let full = status(Code::ResourceExhausted, reason, "the disk is full", &[]);
             let error = ClientError::of_status(&full);
             // The variant determines the exit code.
@@ -579,12 +567,12 @@ mod tests {
             [("1000000", "minutes ahead of"), ("99999999999999", "minutes behind")]
         {
             let facts = [(SERVER_TIME, server.to_owned())];
-            let refused = status(Code::Unauthenticated, PROOF_EXPIRED, proof, &facts);
+            let refused = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &facts);
             let error = ClientError::of_status(&refused);
             assert!(error.to_string().contains(told), "{error}");
         }
         for facts in [vec![], vec![(SERVER_TIME, "noon".to_owned())]] {
-            let refused = status(Code::Unauthenticated, PROOF_EXPIRED, proof, &facts);
+            let refused = status(Code::Unauthenticated, Reason::SessionProofExpired, proof, &facts);
             let error = ClientError::of_status(&refused);
             assert!(error.to_string().contains("clock is far from the cluster's"), "{error}");
         }

@@ -95,7 +95,6 @@ pub(crate) fn is_spare(name: &OsStr) -> bool {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -1,8 +1,10 @@
 //! Warnings about verification, which do not fail the operation during which they arise.
 
 use std::fmt;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::types::error::ClientError;
 
@@ -35,7 +37,7 @@ impl Warning {
 
     /// Passes the warning to the listener, or logs it.
     pub(crate) fn raise(self) {
-        let mut raised = RAISED.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut raised = RAISED.lock();
         raised.retain(|(_, at)| at.elapsed() < REPEAT_AFTER);
         if raised.iter().any(|(name, _)| *name == self.name()) {
             return;

@@ -224,9 +224,9 @@ fn reply_all<O>(
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
-    use std::sync::{Arc, Mutex};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
 
     use futures_util::future::join_all;
     use tokio::time::{Duration, Instant, sleep, timeout};
@@ -311,7 +311,7 @@ mod tests {
         let log = Arc::clone(&seen);
         let limits = Limits { calls_max: 1, ..LIMITS };
         let batcher = Batcher::start(limits, move |_, items: Vec<u32>| {
-            log.lock().unwrap().extend(items.clone());
+            log.lock().extend(items.clone());
             async move {
                 tokio::task::yield_now().await;
                 if items.contains(&13) {
@@ -332,6 +332,6 @@ mod tests {
             }
         }
         assert!((1..=3).contains(&failed));
-        assert_eq!(*seen.lock().unwrap(), (0..50).collect::<Vec<u32>>());
+        assert_eq!(*seen.lock(), (0..50).collect::<Vec<u32>>());
     }
 }

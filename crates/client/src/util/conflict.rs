@@ -83,7 +83,6 @@ impl ConflictRetry {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -1,9 +1,9 @@
 //! A limit of bytes a second. A chunk begins later, and then travels as fast as ever; idle time is not saved up.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
 /// One limit for all transfers that share it. By default there is none.
@@ -33,7 +33,7 @@ impl RateLimit {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let Some(nanos) = (u64::from(bytes) * 1_000_000_000).checked_div(rate) else { return true };
         let begins = {
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = self.next.lock();
             let now = Instant::now();
             let begins = next.map_or(now, |next| next.max(now));
             if begins - now > patience {

@@ -102,7 +102,6 @@ fn value(character: char) -> Option<u8> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 
 use coffer_client::testing::Outage;
 use coffer_model::object::Kind;
+use fastrand::Rng;
 
 use super::*;
 
@@ -16,19 +17,6 @@ const STEPS: usize = 60;
 /// Both mount `/`. Only Bob uses his own home, which has no quota.
 const DIRECTORIES: [&str; 3] = ["ada/p", "ada/p/d", "bob"];
 
-/// SplitMix64.
-struct Dice(u64);
-
-impl Dice {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        usize::try_from((mixed ^ mixed >> 31) % bound as u64).unwrap()
-    }
-}
-
-/// A write that was accepted, and has not been seen in the cluster.
 #[derive(Debug)]
 struct Pending {
     token: String,
@@ -49,7 +37,7 @@ struct User {
 struct Run {
     world: World,
     users: [User; 2],
-    dice: Dice,
+    dice: Rng,
     is_shared: bool,
     is_down: bool,
     /// The versions that have been read, by revision and path.
@@ -71,22 +59,22 @@ impl Run {
         };
         let users = [user(&world.ada, 1).await, user(&world.bob, 2).await];
         let log = vec![format!("seed {seed}: {:?}", users.each_ref().map(|user| user.mode))];
-        let (dice, audited) = (Dice(seed), BTreeSet::new());
+        let (dice, audited) = (Rng::with_seed(seed), BTreeSet::new());
         Self { world, users, dice, is_shared: true, is_down: false, audited, log, stored: 0 }
     }
 
     async fn step(&mut self, step: usize) {
-        let who = self.dice.below(2);
-        let at = format!("{}/{}", DIRECTORIES[self.dice.below(2 + who)], self.dice.below(2));
+        let who = self.dice.usize(..2);
+        let at = format!("{}/{}", DIRECTORIES[self.dice.usize(..2 + who)], self.dice.usize(..2));
         let open = self.users[who].open.len();
-        let chosen = self.dice.below(open.max(1));
+        let chosen = self.dice.usize(..open.max(1));
         self.log.push(format!("{step}: {}", ["ada", "bob"][who]));
-        match self.dice.below(20) {
+        match self.dice.usize(..20) {
             0..4 => {
-                let flags = [APPEND, APPEND, EXCLUSIVE][self.dice.below(3)];
+                let flags = [APPEND, APPEND, EXCLUSIVE][self.dice.usize(..3)];
                 if self.open(who, step, at, flags).await {
                     self.append(who, open, step).await;
-                    if self.dice.below(2) == 0 {
+                    if self.dice.usize(..2) == 0 {
                         self.fsync(who, open).await;
                     }
                     self.close(who, open).await;
@@ -103,7 +91,7 @@ impl Run {
             12 => self.replace(who, step, at).await,
             13..15 => self.sync(who).await,
             15..17 => {
-                let seconds = [0, 2, 6, 60][self.dice.below(4)];
+                let seconds = [0, 2, 6, 60][self.dice.usize(..4)];
                 self.note(format!("wait {seconds} s"), Ok(()));
                 self.users[who].machine.wait(seconds).await;
             }
@@ -135,7 +123,7 @@ impl Run {
         let user = &mut self.users[who];
         let (descriptor, at, file) = &user.open[index];
         // The longer ones need chunks.
-        let (token, padding) = (format!("<{step}>"), [0, 0, 0, 5000][self.dice.below(4)]);
+        let (token, padding) = (format!("<{step}>"), [0, 0, 0, 5000][self.dice.usize(..4)]);
         let result = user.machine.append(file, (".".repeat(padding) + &token).as_bytes()).await;
         let (at, descriptor) = (at.clone(), Some(*descriptor));
         if result.is_ok() {
@@ -198,9 +186,9 @@ impl Run {
     }
 
     async fn disturb(&mut self) {
-        let kind = self.dice.below(6);
+        let kind = self.dice.usize(..6);
         if self.is_down || kind == 0 {
-            let outage = [Outage::Unreachable, Outage::LostReplies][self.dice.below(2)];
+            let outage = [Outage::Unreachable, Outage::LostReplies][self.dice.usize(..2)];
             self.is_down = !self.is_down;
             let outage = self.is_down.then_some(outage);
             self.world.cluster.set_outage(outage);
@@ -209,7 +197,7 @@ impl Run {
         }
         let action = match kind {
             1 => {
-                let room = [0, 6000][self.dice.below(2)];
+                let room = [0, 6000][self.dice.usize(..2)];
                 self.world.leave_room(room).await;
                 format!("{room} bytes of quota left")
             }

@@ -5,7 +5,7 @@ use std::panic::AssertUnwindSafe;
 use futures_util::FutureExt;
 use tonic::{Code, Status};
 
-use crate::grpc::status::status;
+use crate::grpc::status::{Reason, status};
 
 /// The answer of a call, or a status where reading the answer would have ended the task.
 ///
@@ -16,7 +16,7 @@ pub async fn contained<T>(call: impl Future<Output = Result<T, Status>>) -> Resu
     // What the call had borrowed is dropped with it; nothing half-changed is looked at again.
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| {
         let text = "invalid gRPC response";
-        Err(status(Code::Internal, "ANSWER_UNREADABLE", text, &[]))
+        Err(status(Code::Internal, Reason::AnswerUnreadable, text, &[]))
     })
 }
 

@@ -3,12 +3,13 @@
 //! `traceparent`; the first two are believed of gateways and metadata members, which show a certificate.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
 use http::header::USER_AGENT;
 use http::{HeaderMap, HeaderValue, Request};
+use ipnet::IpNet;
 
 use crate::grpc::server::ConnectionInfo;
 use crate::observe::audit::Note;
@@ -166,10 +167,7 @@ fn parse(text: &str) -> Option<IpAddr> {
 
 /// The addresses that begin with the same bits, as in `10.0.0.0/8`. An address by itself is a network of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Network {
-    first: IpAddr,
-    bits: u32,
-}
+pub struct Network(IpNet);
 
 /// Text that is no network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -178,21 +176,9 @@ pub struct InvalidNetwork;
 
 impl Network {
     /// The network of this many bits that an address is in; that of the address alone where it has fewer.
-    pub fn of(address: IpAddr, bits: u32) -> Self {
-        match address.to_canonical() {
-            IpAddr::V4(address) => {
-                let bits = bits.min(Ipv4Addr::BITS);
-                let rest = u32::MAX.checked_shr(bits).unwrap_or(0);
-                let first = Ipv4Addr::from_bits(address.to_bits() & !rest).into();
-                Self { first, bits }
-            }
-            IpAddr::V6(address) => {
-                let bits = bits.min(Ipv6Addr::BITS);
-                let rest = u128::MAX.checked_shr(bits).unwrap_or(0);
-                let first = Ipv6Addr::from_bits(address.to_bits() & !rest).into();
-                Self { first, bits }
-            }
-        }
+    pub fn of(address: IpAddr, bits: u8) -> Self {
+        let host = IpNet::from(address.to_canonical());
+        Self(IpNet::new(host.addr(), bits).map_or(host, |network| network.trunc()))
     }
 
     /// Those who share an address with each other, as a rule: a /24 of IPv4, a /48 of IPv6.
@@ -203,14 +189,13 @@ impl Network {
 
     /// Whether the address is in the network.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let address = address.to_canonical();
-        address.is_ipv4() == self.first.is_ipv4() && Self::of(address, self.bits) == *self
+        self.0.contains(&address.to_canonical())
     }
 }
 
 impl fmt::Display for Network {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.first, self.bits)
+        self.0.fmt(f)
     }
 }
 
@@ -223,7 +208,7 @@ impl FromStr for Network {
             .split_once('/')
             .map_or((text, None), |(address, bits)| (address, Some(bits)));
         let address: IpAddr = address.trim().parse().map_err(|_| InvalidNetwork)?;
-        let most = if address.is_ipv4() { Ipv4Addr::BITS } else { Ipv6Addr::BITS };
+        let most = IpNet::from(address).max_prefix_len();
         let bits = match bits {
             Some(bits) => bits.parse().ok().filter(|bits| *bits <= most).ok_or(InvalidNetwork)?,
             None => most,

@@ -12,7 +12,7 @@ use tonic::Code;
 use tonic::body::Body;
 use tower::Service;
 
-use crate::grpc::status::status;
+use crate::grpc::status::{Reason, status};
 
 /// gRPC's own header for how long a call may take.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
@@ -59,7 +59,7 @@ where
         Box::pin(async move {
             answered.await.unwrap_or_else(|_| {
                 let text = "deadline exceeded";
-                Ok(status(Code::DeadlineExceeded, "DEADLINE_PASSED", text, &[]).into_http())
+                Ok(status(Code::DeadlineExceeded, Reason::DeadlinePassed, text, &[]).into_http())
             })
         })
     }

@@ -16,20 +16,21 @@ use std::fmt;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Extensions, Request, Response};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::body::Body;
 use tonic::{Code, Status};
 use tower::Service;
 
 use crate::grpc::server::{ConnectionInfo, ServerLimits};
-use crate::grpc::status::{status, status_with_retry};
+use crate::grpc::status::{Reason, status, status_with_retry};
 
 /// What has to move within a time limit for it to begin anew: a client at 2 KiB/s is still waited for.
 const MOVED_BYTES_MIN: usize = 64 << 10;
@@ -174,7 +175,7 @@ impl Traffic {
 
     /// Nothing panics while it holds the lock.
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -372,7 +373,7 @@ impl Arriving {
         }
         if !self.traffic.hold(more) {
             let text = "the server is receiving too many requests; try again shortly";
-            let (code, reason) = (Code::ResourceExhausted, "OVERLOADED");
+            let (code, reason) = (Code::ResourceExhausted, Reason::Overloaded);
             return Err(status_with_retry(code, reason, text, &[], OVERLOAD_PAUSE));
         }
         self.unfinished = unfinished;
@@ -405,7 +406,7 @@ impl HttpBody for Arriving {
                 let limit = self.limit.get_or_insert_with(|| Box::pin(sleep(silence_max)));
                 ready!(limit.as_mut().poll(cx));
                 let text = "timed out receiving the request";
-                Poll::Ready(Some(Err(status(Code::DeadlineExceeded, "TOO_SLOW", text, &[]))))
+                Poll::Ready(Some(Err(status(Code::DeadlineExceeded, Reason::TooSlow, text, &[]))))
             }
         }
     }

@@ -35,29 +35,23 @@ impl Backoff {
 
 /// A source of numbers for scattering waits: the same seed gives the same numbers. Not for secrets.
 #[derive(Clone, Debug)]
-pub struct Jitter(u64);
+pub struct Jitter(fastrand::Rng);
 
 impl Jitter {
     /// A source that can be replayed.
     pub const fn seeded(seed: u64) -> Self {
-        Self(seed)
+        Self(fastrand::Rng::with_seed(seed))
     }
 
     /// A source that differs from process to process.
     pub fn random() -> Self {
         // Without randomness the waits are merely the same everywhere.
-        Self(getrandom::u64().unwrap_or(0))
+        Self::seeded(getrandom::u64().unwrap_or(0))
     }
 
     /// A number from 0 up to `bound`, both possible.
     fn below(&mut self, bound: u64) -> u64 {
-        // SplitMix64 (Steele, Lea, Flood 2014): a counter through a mixing function.
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^= mixed >> 31;
-        bound.checked_add(1).map_or(mixed, |count| mixed % count)
+        self.0.u64(..=bound)
     }
 }
 
@@ -86,6 +80,7 @@ impl Verdict {
 
 #[cfg(test)]
 mod tests {
+    use crate::grpc::status::Reason;
 
     use tonic::Code;
 
@@ -132,15 +127,15 @@ mod tests {
     fn a_hint_is_followed_and_never_makes_a_final_failure_retryable() {
         let later = Duration::from_secs(3);
         for (status, verdict) in [
-            (status(Code::NotFound, "GONE", "gone", &[]), Verdict::GiveUp),
-            (status(Code::ResourceExhausted, "FULL", "full", &[]), Verdict::GiveUp),
-            (status(Code::Unavailable, "BUSY", "busy", &[]), Verdict::TryAgain),
+            (status(Code::NotFound, Reason::NotFound, "gone", &[]), Verdict::GiveUp),
+            (status(Code::ResourceExhausted, Reason::DiskFull, "full", &[]), Verdict::GiveUp),
+            (status(Code::Unavailable, Reason::Busy, "busy", &[]), Verdict::TryAgain),
             (
-                status_with_retry(Code::ResourceExhausted, "BUSY", "busy", &[], later),
+                status_with_retry(Code::ResourceExhausted, Reason::Busy, "busy", &[], later),
                 Verdict::TryAgainAfter(later),
             ),
             (
-                status_with_retry(Code::InvalidArgument, "WRONG", "wrong", &[], later),
+                status_with_retry(Code::InvalidArgument, Reason::Invalid, "wrong", &[], later),
                 Verdict::GiveUp,
             ),
         ] {

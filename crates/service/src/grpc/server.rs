@@ -12,13 +12,14 @@ mod web;
 use std::fmt;
 use std::future::{Ready, pending, ready};
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 
 use futures_util::future::Either;
 use http::header::CONTENT_TYPE;
 use http::{Method, Request, Response, StatusCode};
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
@@ -91,7 +92,7 @@ impl ServerStats {
         })?;
         let shown = Arc::clone(&stats);
         metrics.limit("connections", move || {
-            let places = shown.places.lock().unwrap_or_else(PoisonError::into_inner);
+            let places = shown.places.lock();
             let all: usize = places.iter().map(|(_, all)| all).sum();
             let free: usize = places.iter().map(|(places, _)| places.available_permits()).sum();
             (all.saturating_sub(free), all)
@@ -223,7 +224,7 @@ impl GrpcServer {
         let places = connections_max(&limits);
         let connections = Arc::new(Semaphore::new(places));
         let counted = (Arc::clone(&connections), places);
-        self.stats.places.lock().unwrap_or_else(PoisonError::into_inner).push(counted);
+        self.stats.places.lock().push(counted);
         let acceptor = ConnectionAcceptor {
             tls: self.tls,
             for_web,
@@ -349,7 +350,7 @@ mod tests {
             drop((second, third));
         }
         let _others = (enter("10.0.0.1"), enter("10.0.0.2"), enter("2001:db8:0:1::1"));
-        assert_eq!(addresses.0.lock().unwrap().len(), 3, "who has none is not remembered");
+        assert_eq!(addresses.0.lock().len(), 3, "who has none is not remembered");
     }
 
     #[test]

@@ -5,12 +5,13 @@
 
 use std::io;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
@@ -42,8 +43,7 @@ impl Default for Progress {
 
 impl Progress {
     fn moved(&self, bytes: usize, credit_max: Duration) {
-        let (now, mut until) =
-            (Instant::now(), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut until) = (Instant::now(), self.0.lock());
         let earned = TIME_PER_BYTE * u32::try_from(bytes).unwrap_or(u32::MAX);
         *until = (now.max(*until) + earned).min(now + credit_max).max(*until);
     }
@@ -57,7 +57,7 @@ impl Progress {
                 return Some(answer);
             }
             // A trickle keeps this just ahead of the clock.
-            let until = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let until = *self.0.lock();
             if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_MAX {
                 return None;
             }

@@ -10,6 +10,8 @@ use tonic::metadata::AsciiMetadataValue;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
+pub use super::reason::Reason;
+
 /// The `ErrorInfo` domain of every reason of ours.
 pub const DOMAIN: &str = "coffer";
 /// A message longer than this is cut: it travels in a header, and headers are bounded.
@@ -23,7 +25,7 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// The stable code of a failure and the facts that go with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reason {
+pub struct ErrorInfo {
     /// UPPER_SNAKE, stable for ever.
     pub code: String,
     /// Facts by name.
@@ -31,19 +33,14 @@ pub struct Reason {
 }
 
 /// A status with a stable reason (UPPER_SNAKE) and facts.
-pub fn status(
-    code: Code,
-    reason: &'static str,
-    message: &str,
-    metadata: &[(&str, String)],
-) -> Status {
+pub fn status(code: Code, reason: Reason, message: &str, metadata: &[(&str, String)]) -> Status {
     build(code, reason, message, metadata, None)
 }
 
 /// A status with a stable reason and facts, that also says when to try again.
 pub fn status_with_retry(
     code: Code,
-    reason: &'static str,
+    reason: Reason,
     message: &str,
     metadata: &[(&str, String)],
     retry_after: Duration,
@@ -51,13 +48,18 @@ pub fn status_with_retry(
     build(code, reason, message, metadata, Some(retry_after))
 }
 
+/// The reason code of a status, if it has one that this release knows.
+pub fn known_reason(status: &Status) -> Option<Reason> {
+    Reason::parse(&reason_of(status)?.code)
+}
+
 /// The reason of a status, if one of us gave it.
-pub fn reason_of(status: &Status) -> Option<Reason> {
+pub fn reason_of(status: &Status) -> Option<ErrorInfo> {
     let info = status.get_details_error_info()?;
     if info.domain != DOMAIN {
         return None;
     }
-    Some(Reason { code: info.reason, metadata: info.metadata.into_iter().collect() })
+    Some(ErrorInfo { code: info.reason, metadata: info.metadata.into_iter().collect() })
 }
 
 /// The part of a status that a member signs.
@@ -121,9 +123,6 @@ pub fn cause_of(failure: &Status) -> String {
     innermost.map_or_else(|| failure.message().to_owned(), ToString::to_string)
 }
 
-/// The reason where a process of the cluster could not be reached by another one.
-pub const PEER_UNREACHABLE: &str = "PEER_UNREACHABLE";
-
 /// The failure of a call this process made on behalf of a caller of its own, as that caller is told.
 /// What broke on the way is `Unavailable`, for the caller cannot tell it from a final word of this
 /// process; what the other side answered stays, without its headers.
@@ -134,7 +133,7 @@ pub fn relayed(failure: &Status) -> Status {
     };
     if broken {
         let text = "the connection to another server in the cluster failed";
-        return status(Code::Unavailable, PEER_UNREACHABLE, text, &[]);
+        return status(Code::Unavailable, Reason::PeerUnreachable, text, &[]);
     }
     let details = failure.details().to_vec();
     Status::with_details(failure.code(), failure.message(), details.into())
@@ -142,12 +141,11 @@ pub fn relayed(failure: &Status) -> Status {
 
 fn build(
     code: Code,
-    reason: &'static str,
+    reason: Reason,
     message: &str,
     metadata: &[(&str, String)],
     retry_after: Option<Duration>,
 ) -> Status {
-    debug_assert!(is_upper_snake(reason), "{reason:?} is not UPPER_SNAKE");
     let mut left = METADATA_BYTES_MAX;
     let mut facts = HashMap::new();
     for (name, value) in metadata {
@@ -155,7 +153,7 @@ fn build(
         left = rest;
         facts.insert((*name).to_owned(), value.clone());
     }
-    let mut details = ErrorDetails::with_error_info(reason, DOMAIN, facts);
+    let mut details = ErrorDetails::with_error_info(reason.as_str(), DOMAIN, facts);
     if retry_after.is_some() {
         details.set_retry_info(retry_after);
     }
@@ -184,13 +182,6 @@ fn cut(text: &str, bytes_max: usize) -> &str {
     &text[..text.floor_char_boundary(bytes_max)]
 }
 
-fn is_upper_snake(reason: &str) -> bool {
-    reason.starts_with(|first: char| first.is_ascii_uppercase())
-        && reason
-            .bytes()
-            .all(|byte| byte.is_ascii_uppercase() || byte.is_ascii_digit() || byte == b'_')
-}
-
 #[cfg(test)]
 mod tests {
 
@@ -200,7 +191,7 @@ mod tests {
     fn reason_and_facts_survive_the_wire() {
         let sent = status_with_retry(
             Code::Aborted,
-            "VERSION_CONFLICT",
+            Reason::VersionConflict,
             "somebody was faster",
             &[("expected", "3".to_owned()), ("found", "4".to_owned())],
             Duration::from_millis(250),
@@ -220,13 +211,13 @@ mod tests {
     /// Goal: programs that leave retries to gRPC wait as long as they should, and give up where waiting is of no use.
     #[test]
     fn grpc_s_own_retries_are_told_when_to_come_back() {
-        let full = status(Code::ResourceExhausted, "QUOTA_EXCEEDED", "full", &[]);
-        let busy = |after| status_with_retry(Code::Unavailable, "BUSY", "busy", &[], after);
+        let full = status(Code::ResourceExhausted, Reason::QuotaExceeded, "full", &[]);
+        let busy = |after| status_with_retry(Code::Unavailable, Reason::Busy, "busy", &[], after);
         for (status, expected) in [
             (busy(Duration::from_millis(250)), Some("250")),
             (busy(Duration::from_secs(1 << 20)), Some("60000")),
             (full, Some("-1")),
-            (status(Code::NotFound, "GONE", "gone", &[]), None),
+            (status(Code::NotFound, Reason::NotFound, "gone", &[]), None),
         ] {
             let answer = status.into_http::<()>();
             let told = answer.headers().get("grpc-retry-pushback-ms");
@@ -249,11 +240,19 @@ mod tests {
     }
 
     #[test]
+    fn unknown_reason_is_relayed_unchanged() {
+        let details = ErrorDetails::with_error_info("OF_A_LATER_RELEASE", DOMAIN, HashMap::new());
+        let status = relayed(&Status::with_error_details(Code::NotFound, "x", details));
+        assert_eq!(known_reason(&status), None);
+        assert_eq!(reason_of(&status).unwrap().code, "OF_A_LATER_RELEASE");
+    }
+
+    #[test]
     fn a_status_fits_into_its_headers() {
         let long = "ä".repeat(MESSAGE_BYTES_MAX);
         let status = status(
             Code::Internal,
-            "LONG",
+            Reason::ReadFailed,
             &long,
             &[("a", long.clone()), ("b", long.clone()), ("c", "kept".into())],
         );
@@ -271,18 +270,23 @@ mod tests {
         ));
         assert_eq!(relayed(&Status::cancelled("Timeout expired")).code(), Code::Unavailable);
 
-        let mut answered = status(Code::Internal, "DISK", "the disk failed", &[]);
+        let mut answered = status(Code::Internal, Reason::DiskFailed, "the disk failed", &[]);
         answered.metadata_mut().insert("content-type", "application/grpc".parse().unwrap());
         let relayed = relayed(&answered);
         assert_eq!(relayed.code(), Code::Internal);
-        assert_eq!(reason_of(&relayed).unwrap().code, "DISK");
+        assert_eq!(reason_of(&relayed).unwrap().code, "DISK_FAILED");
         assert!(relayed.metadata().is_empty());
     }
 
     #[test]
     fn a_hint_is_bounded() {
-        let status =
-            status_with_retry(Code::Unavailable, "BUSY", "x", &[], Duration::from_secs(1 << 30));
+        let status = status_with_retry(
+            Code::Unavailable,
+            Reason::Busy,
+            "x",
+            &[],
+            Duration::from_secs(1 << 30),
+        );
         assert_eq!(retry_delay(&status), Some(RETRY_DELAY_MAX));
     }
 

@@ -10,10 +10,11 @@ mod fold;
 pub(crate) mod log;
 pub(crate) mod outbox;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coffer_model::encoding::decode;
 use coffer_model::op::{Outcome, Rejection};
+use parking_lot::Mutex;
 use serde::{Serialize, Serializer};
 
 pub use self::log::{AuditLog, Collect, Complete};
@@ -238,7 +239,7 @@ impl Note {
     }
 
     fn with(&self, add: impl FnOnce(&mut Noted)) {
-        add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        add(&mut self.0.lock());
     }
 
     /// Adds what is known of who the call is for.
@@ -267,7 +268,7 @@ impl Note {
     }
 
     pub(crate) fn take_refusal(&self) -> Option<tonic::Status> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).refusal.take()
+        self.0.lock().refusal.take()
     }
 
     /// Delays the call's events until [`Self::release`] if the caller leaves. Cancelling a call must not hide what it did.
@@ -291,13 +292,13 @@ impl Note {
 
     /// Keeps the event of a call that has ended, if the note is held.
     pub(crate) fn keep_if_held(&self, event: impl FnOnce() -> (Event, AuditLog)) -> bool {
-        let mut noted = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noted = self.0.lock();
         noted.abandoned = noted.is_held.then(event);
         noted.is_held
     }
 
     pub(crate) fn take(&self) -> Noted {
-        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.0.lock())
     }
 }
 

@@ -8,9 +8,10 @@ mod export;
 
 use std::fs::File;
 use std::io::{self, IsTerminal};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use parking_lot::Mutex;
 use tracing::{Dispatch, dispatcher};
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
@@ -84,7 +85,7 @@ pub fn init(
     otlp: Option<&Otlp>,
 ) -> Result<TelemetryGuard, TelemetryError> {
     let filter = parse(filter)?;
-    let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = STARTED.lock();
     if *started {
         return Ok(TelemetryGuard(None));
     }
@@ -98,7 +99,7 @@ pub fn init(
 /// As [`init`], to a file: for a process whose standard error is a person's terminal.
 pub fn init_to(log: File, filter: &str) -> Result<(), TelemetryError> {
     let filter = parse(filter)?;
-    let mut started = STARTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut started = STARTED.lock();
     if !*started {
         let _ = subscriber(LogFormat::Text, filter, Arc::new(log), false, None).try_init();
         *started = true;

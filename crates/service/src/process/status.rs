@@ -2,9 +2,11 @@
 //! shows that in its metrics, and tells it to those who gather the cluster's status.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::Duration;
 
+use crate::clock::now_ms;
+use parking_lot::Mutex;
 use prometheus::{IntGauge, IntGaugeVec, Opts};
 use rustix::fs::statvfs;
 use tokio::time::MissedTickBehavior;
@@ -94,13 +96,13 @@ impl ProcessWatch {
         certificate_expiry.set(gauge(status.certificate_expiry_ms / 1000));
         volume_size.set(gauge(status.volume_size_bytes));
         volume_free.set(gauge(status.volume_free_bytes));
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = status;
+        *self.latest.lock() = status;
         status
     }
 
     /// What was seen at the last look, with the clock of this moment. It never waits for the volume.
     pub fn latest(&self) -> ProcessStatus {
-        let latest = *self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = *self.latest.lock();
         ProcessStatus { clock_ms: now_ms(), ..latest }
     }
 
@@ -124,11 +126,6 @@ impl ProcessWatch {
 
 fn gauge(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
-}
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

@@ -21,12 +21,12 @@
 use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::{fmt, io};
 
 use coffer_model::id::ClusterId;
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer, signed_bytes};
 use ed25519_dalek::{Signer as _, SigningKey};
+use parking_lot::Mutex;
 use rustix::fs::{FlockOperation, flock};
 use zeroize::Zeroizing;
 
@@ -207,7 +207,7 @@ impl ProcessIdentity {
     /// Records, for ever, that this volume belongs to `cluster`. Binding it again to the same
     /// cluster does nothing; to another one it is refused.
     pub fn bind(&self, cluster: &ClusterId) -> Result<(), IdentityError> {
-        let mut bound = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bound = self.cluster.lock();
         match *bound {
             Some(found) if found == *cluster => return Ok(()),
             Some(found) => {
@@ -247,7 +247,7 @@ impl ProcessIdentity {
 
     /// The cluster the volume belongs to, if it belongs to one yet.
     pub fn cluster(&self) -> Option<ClusterId> {
-        *self.cluster.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.cluster.lock()
     }
 
     /// The volume.

@@ -112,7 +112,7 @@ pub(crate) struct TestGroup {
     pub(crate) successors: Vec<Vec<u8>>,
     pub(crate) latest: Descriptor,
     /// Members that have not started yet find their ports here.
-    listeners: std::sync::Mutex<Vec<Option<TcpListener>>>,
+    listeners: parking_lot::Mutex<Vec<Option<TcpListener>>>,
     peer: ProcessId,
 }
 
@@ -170,7 +170,7 @@ impl TestGroup {
             .collect();
         let peer = ProcessId::new("gateway", [9; 16]).unwrap();
         let members = (0..members).map(|_| None).collect();
-        let listeners = std::sync::Mutex::new(listeners);
+        let listeners = parking_lot::Mutex::new(listeners);
         let policy = LogPolicy::STANDARD;
         let (successors, latest) = (Vec::new(), descriptor.clone());
         Self {
@@ -200,7 +200,7 @@ impl TestGroup {
         std::fs::write(&successors, encode(&self.successors)).unwrap();
         config.successors = Some(successors);
         self.configs.push(config);
-        self.listeners.lock().unwrap().push(Some(listener));
+        self.listeners.lock().push(Some(listener));
         self.members.push(None);
         Member { id, key, address: address.to_string() }
     }
@@ -238,7 +238,7 @@ impl TestGroup {
     /// The port of a member: the first time the one that was chosen for it, then the same again, which
     /// nobody else is given in so short a time.
     pub(crate) async fn listen_as(&self, number: usize) -> TcpListener {
-        let first = self.listeners.lock().unwrap()[number].take();
+        let first = self.listeners.lock()[number].take();
         match first {
             Some(listener) => listener,
             None => bind_again(self.configs[number].listen).await,

@@ -21,8 +21,8 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coffer_history::Numbers;
@@ -35,6 +35,7 @@ use coffer_model::op::Op;
 use coffer_simulation::{Host, Line, Net};
 use opaque_ke::rand::{Error, RngCore};
 use openraft::{AsyncRuntime, OptionalSend, TokioRuntime};
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -145,7 +146,7 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
     if simulation.flaw != Some(Flaw::ForgetsTombstones) {
         return;
     }
-    let mut former = simulation.former.lock().unwrap();
+    let mut former = simulation.former.lock();
     for change in submission.0.ops.iter().flat_map(Op::changes) {
         let Object::Entry(name) = &change.object else { continue };
         let key = entry_key(name);
@@ -166,7 +167,7 @@ pub(crate) fn forget_tombstones(tables: &mut Overlay<&Store>, command: &Prepared
 
 impl Simulation {
     fn note_wrong(&self, text: String) {
-        let mut wrong = self.wrong.lock().unwrap();
+        let mut wrong = self.wrong.lock();
         if wrong.len() < WRONG_MAX {
             wrong.push(text);
         }
@@ -201,7 +202,7 @@ impl Origin {
 pub(crate) async fn on_disk<T>(work: impl FnOnce() -> T) -> T {
     let simulation = present().expect("it is only called while a simulation runs");
     let (before, after) = {
-        let mut disk = simulation.disk.lock().unwrap();
+        let mut disk = simulation.disk.lock();
         let slow = simulation.disk_slow_ms.load(Ordering::Relaxed);
         let mut moment = || match disk.below(64) {
             0 => disk.below(60 + slow),
@@ -319,7 +320,7 @@ impl RngCore for Elections {
 
     fn next_u64(&mut self) -> u64 {
         match present() {
-            Some(simulation) => simulation.elections.lock().unwrap().next_number(),
+            Some(simulation) => simulation.elections.lock().next_number(),
             None => getrandom::u64().unwrap(),
         }
     }

@@ -9,7 +9,7 @@ use coffer_model::id::{MemberId, PrincipalId};
 use coffer_model::name::UserName;
 use coffer_proto::v1::audit_service_client::AuditServiceClient;
 use coffer_proto::{EVENT_FILTERS_MAX, EVENTS_PER_PAGE, v1 as pb};
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Series, note_of};
 use serde::Deserialize;
 use tonic::{Code, Request, Response, Status};
@@ -62,7 +62,7 @@ impl Audit {
         let name: Option<UserName> = match query.user.as_str() {
             "" => None,
             name => Some(name.parse().map_err(|error: coffer_model::name::NameError| {
-                invalid("NAME_INVALID", &error.to_string())
+                invalid(Reason::NameInvalid, &error.to_string())
             })?),
         };
         let (note, folder) = (note_of(&request), self.folder.clone());
@@ -117,10 +117,10 @@ impl Audit {
             let found = page(&folder, &wanted, |line| sight.show(line)).map_err(|error| {
                 tracing::error!(%error, "cannot read the cluster audit log");
                 let text = "this metadata member cannot read its audit log";
-                status(Code::Unavailable, "STORE_FAILED", text, &[])
+                status(Code::Unavailable, Reason::StoreFailed, text, &[])
             })?;
             let text = "the page token belongs to a different listing";
-            let found = found.map_err(|_| invalid("PAGE_TOKEN", text))?;
+            let found = found.map_err(|_| invalid(Reason::PageToken, text))?;
             let mut answer = pb::ListEventsResponse {
                 next_page_token: found.next.unwrap_or_default(),
                 member: me,
@@ -162,7 +162,7 @@ impl Audit {
         let text = "there is no metadata member with this id";
         other
             .map(|other| Some(other.id))
-            .ok_or_else(|| status(Code::NotFound, "NO_MEMBER", text, &[]))
+            .ok_or_else(|| status(Code::NotFound, Reason::NoMember, text, &[]))
     }
 }
 
@@ -188,7 +188,10 @@ fn lines_max(asked: u32) -> usize {
 
 fn query_of(message: &pb::ListEventsRequest) -> Result<EventQuery, Status> {
     if message.inodes.len() > EVENT_FILTERS_MAX || message.actions.len() > EVENT_FILTERS_MAX {
-        return Err(invalid("QUERIES", "at most 64 objects or actions are allowed per query"));
+        return Err(invalid(
+            Reason::Queries,
+            "at most 64 objects or actions are allowed per query",
+        ));
     }
     Ok(EventQuery {
         member: message.member.clone(),

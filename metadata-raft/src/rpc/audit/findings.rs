@@ -9,7 +9,7 @@ use coffer_model::audit::AlertAction;
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::object::Kind;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::note_of;
 use tonic::{Code, Request, Status};
 
@@ -98,7 +98,7 @@ impl Audit {
         let now_ms = unix_ms();
         if until_ms > now_ms + EXPECT_MS_MAX {
             return Err(invalid(
-                "ARGUMENT_INVALID",
+                Reason::ArgumentInvalid,
                 "a finding can be expected for at most 366 days",
             ));
         }
@@ -134,13 +134,13 @@ impl Audit {
                 Some((home, Kind::File)) => Ok((user, home)),
                 Some(_) => Err(status(
                     Code::FailedPrecondition,
-                    "NOT_A_FILE",
+                    Reason::NotAFile,
                     "a decoy must be a regular file",
                     &[],
                 )),
                 None => {
                     let text = "a decoy must be in your home, or in the home of a group that you administer";
-                    Err(status(Code::PermissionDenied, "DENIED", text, &[]))
+                    Err(status(Code::PermissionDenied, Reason::Denied, text, &[]))
                 }
             }
         });
@@ -194,7 +194,10 @@ impl Audit {
         let (note, proof) = (note_of(&request), self.context.proof(&request)?);
         let pb::ReportFindingRequest { rule, files, revision } = request.into_inner();
         if !Rule::named(&rule).is_some_and(Rule::is_reported_by_clients) {
-            return Err(invalid("ARGUMENT_INVALID", "clients cannot report findings of this rule"));
+            return Err(invalid(
+                Reason::ArgumentInvalid,
+                "clients cannot report findings of this rule",
+            ));
         }
         let confirmed = self.view().await?;
         reading(move || {
@@ -226,7 +229,7 @@ impl Audit {
         let copies = 1 + push(&self.context, records).await;
         if copies * 2 <= self.context.group.descriptor().members.len() {
             let text = "too few metadata members saved the change; they may be unreachable or not upgraded yet";
-            return Err(status(Code::Unavailable, "NO_QUORUM", text, &[]));
+            return Err(status(Code::Unavailable, Reason::NoQuorum, text, &[]));
         }
         Ok(())
     }
@@ -278,7 +281,7 @@ fn parse_token(token: &str) -> Result<Option<(Reverse<u64>, String)>, Status> {
         .and_then(|(time, id)| Some((Reverse(time.parse().ok()?), id.to_owned())));
     parsed
         .map(Some)
-        .ok_or_else(|| invalid("PAGE_TOKEN", "the page token belongs to a different listing"))
+        .ok_or_else(|| invalid(Reason::PageToken, "the page token belongs to a different listing"))
 }
 
 fn name_of(view: &View, user: Id) -> String {
@@ -315,11 +318,11 @@ fn describe(view: &View, finding: Finding, expected_until_ms: Option<u64>) -> pb
 fn rejected(error: AlertsError) -> Status {
     let text = error.to_string();
     match error {
-        AlertsError::NoFinding => status(Code::NotFound, "FINDING_UNKNOWN", &text, &[]),
-        AlertsError::NoDecoy => status(Code::NotFound, "DECOY_UNKNOWN", &text, &[]),
-        AlertsError::NotExpectable => invalid("ARGUMENT_INVALID", &text),
+        AlertsError::NoFinding => status(Code::NotFound, Reason::FindingUnknown, &text, &[]),
+        AlertsError::NoDecoy => status(Code::NotFound, Reason::DecoyUnknown, &text, &[]),
+        AlertsError::NotExpectable => invalid(Reason::ArgumentInvalid, &text),
         AlertsError::TooManyDecoys | AlertsError::TooManyExpectations => {
-            status(Code::FailedPrecondition, "TOO_MANY_ALERT_SETTINGS", &text, &[])
+            status(Code::FailedPrecondition, Reason::TooManyAlertSettings, &text, &[])
         }
     }
 }

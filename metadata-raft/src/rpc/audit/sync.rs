@@ -10,7 +10,7 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::audit_sync_service_client::AuditSyncServiceClient;
 use coffer_proto::internal::audit_sync_service_server::AuditSyncService;
 use coffer_service::grpc::call::contained;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use futures_util::future::{join, join_all};
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status};
@@ -89,6 +89,6 @@ pub(super) fn save_alerts(detection: &Detection) -> Result<(), Status> {
     detection.save(Scope::Alerts).map_err(|error| {
         tracing::error!(%error, "cannot save detection records");
         let text = "this metadata member cannot save its detection records";
-        status(Code::Unavailable, "STORE_FAILED", text, &[])
+        status(Code::Unavailable, Reason::StoreFailed, text, &[])
     })
 }

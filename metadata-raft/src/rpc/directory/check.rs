@@ -10,6 +10,7 @@ use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::Hash;
 use coffer_model::session::SessionProof;
 use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::Note;
 use tonic::Status;
 
@@ -40,7 +41,7 @@ impl Directory {
         let writes = claims.iter().filter(|claim| claim.subject == Subject::Write).count();
         if writes > WRITES_PER_CHECK || claims.len() - writes > READS_PER_CHECK {
             return Err(invalid(
-                "TOO_MANY_CLAIMS",
+                Reason::TooManyClaims,
                 "a check may have 1024 writes and 16 other claims",
             ));
         }

@@ -3,13 +3,14 @@
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_metadata_core::query::Want;
 use coffer_model::id::{InodeId, MemberId, NameTag, PrincipalId};
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
+use parking_lot::Mutex;
 use tonic::{Code, Status};
 
 use crate::context::status::invalid;
@@ -57,7 +58,7 @@ impl Token {
     }
 
     pub(crate) fn parse(text: &str) -> Result<Self, Status> {
-        let refused = || invalid("PAGE_TOKEN", "invalid page token");
+        let refused = || invalid(Reason::PageToken, "invalid page token");
         let parts: Vec<&str> = text.split('.').collect();
         let &["1", member, listing, after] = parts.as_slice() else { return Err(refused()) };
         let number = |digits: &str| u64::from_str_radix(digits, 16).map_err(|_| refused());
@@ -106,7 +107,7 @@ impl Listings {
     }
 
     fn keep_at(&self, listing: Arc<Listing>, after: NameTag, now: Instant) -> Token {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.forget_old(now);
         if state.kept.len() >= LISTINGS_MAX {
             state.kept.pop_front();
@@ -123,7 +124,7 @@ impl Listings {
     }
 
     fn find_at(&self, token: &Token, now: Instant) -> Result<Arc<Listing>, Status> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         state.forget_old(now);
         let place = state.kept.iter().position(|kept| kept.id == token.listing);
         let found = place.filter(|_| token.member == self.me);
@@ -138,7 +139,7 @@ impl Listings {
 
     /// Forgets what is too old, so that its views do not outlive their time by much.
     pub(crate) fn sweep(&self) {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).forget_old(Instant::now());
+        self.state.lock().forget_old(Instant::now());
     }
 }
 
@@ -154,7 +155,7 @@ impl State {
 /// A listing cannot go on, but a new one can begin.
 pub(crate) fn snapshot_gone() -> Status {
     let text = "the listing's snapshot has expired; restart from the first page";
-    status(Code::Aborted, "SNAPSHOT_GONE", text, &[])
+    status(Code::Aborted, Reason::SnapshotGone, text, &[])
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use coffer_metadata_core::retention::has_gap;
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::session::SessionProof;
 use coffer_proto::{PAGE_SIZE_MAX, v1 as pb};
-use coffer_service::grpc::status::status_with_retry;
+use coffer_service::grpc::status::{Reason, status_with_retry};
 use coffer_service::observe::audit::Note;
 use tonic::{Code, Status};
 
@@ -67,7 +67,7 @@ impl Lookup {
             looked_at.push(answers.take_read().unwrap_or(asked));
             if answers.bytes() > ANSWER_BYTES_MAX {
                 let text = "the response is too large; send fewer queries per request";
-                return Err(invalid("ANSWER_TOO_LARGE", text));
+                return Err(invalid(Reason::AnswerTooLarge, text));
             }
         }
         note.acts(acts::grouped(looked_at));
@@ -90,7 +90,7 @@ impl Lookup {
             [] => None,
             tag => Some(
                 NameTag::try_from(tag)
-                    .map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))?,
+                    .map_err(|_| invalid(Reason::Tags, "a name tag must be 32 bytes"))?,
             ),
         };
         let principal = match (&self.repeats_in, token) {
@@ -120,7 +120,7 @@ impl Lookup {
                     && listing.at == message.at;
                 if !same {
                     let text = "the page token belongs to a different listing";
-                    return Err(invalid("PAGE_TOKEN", text));
+                    return Err(invalid(Reason::PageToken, text));
                 }
                 // A caller who has lost access gets no further page.
                 if query::is_denied(view, principal, &directory).map_err(store_failed)? {
@@ -243,7 +243,7 @@ fn fresh_enough(
     let facts = [("revision", revision.to_string()), ("min_revision", min_revision.to_string())];
     let text = "the client has seen a later revision than the cluster's latest";
     let retry = std::time::Duration::from_millis(300);
-    Err(status_with_retry(Code::Unavailable, "BEHIND", text, &facts, retry))
+    Err(status_with_retry(Code::Unavailable, Reason::Behind, text, &facts, retry))
 }
 
 /// What has changed since a listing began whose next page is asked for, where the caller has lost access to something.
@@ -318,7 +318,7 @@ fn page_size(asked: u32) -> Result<usize, Status> {
     match asked {
         0 => Ok(PAGE_SIZE),
         1..=PAGE_SIZE_MAX => Ok(usize::try_from(asked).unwrap_or(PAGE_SIZE)),
-        _ => Err(invalid("PAGE_SIZE", "the page size must be at most 1000")),
+        _ => Err(invalid(Reason::PageSize, "the page size must be at most 1000")),
     }
 }
 
@@ -331,7 +331,7 @@ fn parse_versions_token(file: &InodeId, token: &str) -> Result<Option<u64>, Stat
     if token.is_empty() {
         return Ok(None);
     }
-    let refused = || invalid("PAGE_TOKEN", "the page token belongs to a different listing");
+    let refused = || invalid(Reason::PageToken, "the page token belongs to a different listing");
     let rest = token.strip_prefix("1.").ok_or_else(refused)?;
     let (inode, before) = rest.split_once('.').ok_or_else(refused)?;
     let before: u64 = before.parse().map_err(|_| refused())?;

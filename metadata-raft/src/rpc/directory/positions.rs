@@ -1,10 +1,11 @@
 //! This member's signature under the revision of an answer, by which clients remember how far the log has come.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_model::encoding::encode;
 use coffer_model::position::Position;
+use parking_lot::Mutex;
 
 use crate::cluster::group::Group;
 
@@ -21,7 +22,7 @@ impl Positions {
 
     /// The encoded position of a revision.
     pub(crate) fn of(&self, revision: u64) -> Bytes {
-        let latest = || self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let latest = || self.latest.lock();
         let (known, position) = latest().clone();
         if known == revision && !position.is_empty() {
             return position;

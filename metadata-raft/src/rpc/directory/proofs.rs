@@ -13,6 +13,7 @@ use coffer_model::id::{ChunkId, PrincipalId};
 use coffer_model::session::SessionProof;
 use coffer_model::ticket::{Grant, TICKET_CHUNKS_MAX, TICKET_MS_MAX, Ticket};
 use coffer_proto::v1 as pb;
+use coffer_service::grpc::status::Reason;
 use coffer_service::observe::audit::Act;
 use tonic::Status;
 
@@ -227,7 +228,7 @@ impl<'a, T: Tables> Answers<'a, T> {
         chunks.dedup();
         if chunks.len() > TICKET_CHUNKS_MAX {
             let text = "the slot range covers too many chunks for one ticket; request fewer slots, or start at a multiple of 64";
-            return Err(invalid("SLOT_RANGE", text));
+            return Err(invalid(Reason::SlotRange, text));
         }
         let ticket = self.office.issue(self.tables, &self.void_until, Grant::Read { chunks })?;
         self.bytes += ticket.len();

@@ -16,6 +16,7 @@ use coffer_proto::{
     EARLIER_RECORDS_MAX, NAMES_PER_ENDINGS, PAST_ROWS_PER_QUERY, QUERIES_PER_READ, SLOTS_PER_QUERY,
     v1 as pb,
 };
+use coffer_service::grpc::status::Reason;
 use tonic::Status;
 
 use crate::context::status::{invalid, query_refused, store_failed};
@@ -53,11 +54,11 @@ pub(crate) enum Question {
 impl Question {
     pub(crate) fn parse_all(queries: Vec<pb::Query>) -> Result<Vec<Self>, Status> {
         if queries.is_empty() || queries.len() > QUERIES_PER_READ {
-            return Err(invalid("QUERIES", "a read must have 1 to 64 queries"));
+            return Err(invalid(Reason::Queries, "a read must have 1 to 64 queries"));
         }
         let is_search = |it: &&pb::Query| matches!(it.query, Some(pb::query::Query::Endings(_)));
         if queries.iter().filter(is_search).count() > 1 {
-            return Err(invalid("INVALID", "a read can search the log only once"));
+            return Err(invalid(Reason::Invalid, "a read can search the log only once"));
         }
         queries.into_iter().map(Self::parse).collect()
     }
@@ -66,7 +67,7 @@ impl Question {
         match query.query {
             Some(pb::query::Query::Walk(walk)) => {
                 if walk.tags.is_empty() || walk.tags.len() > PATH_DEPTH_MAX {
-                    return Err(invalid("TAGS", "a walk must have 1 to 256 name tags"));
+                    return Err(invalid(Reason::Tags, "a walk must have 1 to 256 name tags"));
                 }
                 let (want, share) = parse_want(walk.want)?;
                 Ok(Self::Walk {
@@ -79,7 +80,7 @@ impl Question {
             }
             Some(pb::query::Query::Object(object)) => decode("object", &object.object)
                 .map(Self::Object)
-                .map_err(|error| invalid("OBJECT", &error.to_string())),
+                .map_err(|error| invalid(Reason::Object, &error.to_string())),
             Some(pb::query::Query::Content(content)) => {
                 slot_range(content.from_slot, content.to_slot)?;
                 Ok(Self::Content {
@@ -114,7 +115,7 @@ impl Question {
             }
             Some(pb::query::Query::Request(query)) => RequestId::try_from(&query.request[..])
                 .map(Self::Request)
-                .map_err(|_| invalid("INVALID", "a request ID must be 16 bytes")),
+                .map_err(|_| invalid(Reason::Invalid, "a request ID must be 16 bytes")),
             Some(pb::query::Query::Whereabouts(query)) => {
                 Ok(Self::Whereabouts(inode(&query.inode)?))
             }
@@ -156,13 +157,16 @@ impl Question {
             }
             Some(pb::query::Query::Endings(query)) => {
                 if query.entries.len() > NAMES_PER_ENDINGS {
-                    return Err(invalid("INVALID", "a search must have at most 1024 entries"));
+                    return Err(invalid(
+                        Reason::Invalid,
+                        "a search must have at most 1024 entries",
+                    ));
                 }
                 let name = |it: &pb::KnownEntry| Ok((inode(&it.directory)?, leaf_hash(&it.leaf)?));
                 let names = query.entries.iter().map(name).collect::<Result<_, Status>>()?;
                 Ok(Self::Endings { names, from: query.from })
             }
-            None => Err(invalid("QUERIES", "a query is empty or of an unsupported type")),
+            None => Err(invalid(Reason::Queries, "a query is empty or of an unsupported type")),
         }
     }
 
@@ -432,7 +436,7 @@ fn trashed<T: Tables>(item: Trashed, answers: &mut Answers<'_, T>) -> Result<pb:
 
 fn op_place(place: pb::OpPlace) -> Result<OpRef, Status> {
     let index = u16::try_from(place.index)
-        .map_err(|_| invalid("INVALID", "a bundle must have at most 256 ops"))?;
+        .map_err(|_| invalid(Reason::Invalid, "a bundle must have at most 256 ops"))?;
     Ok(OpRef { sequence: place.sequence, index })
 }
 
@@ -444,26 +448,27 @@ fn past_rows(asked: u32) -> usize {
 }
 
 pub(crate) fn inode(bytes: &[u8]) -> Result<InodeId, Status> {
-    InodeId::try_from(bytes).map_err(|_| invalid("INODE", "an inode ID must be 16 bytes"))
+    InodeId::try_from(bytes).map_err(|_| invalid(Reason::Inode, "an inode ID must be 16 bytes"))
 }
 
 fn tag(bytes: &[u8]) -> Result<NameTag, Status> {
-    NameTag::try_from(bytes).map_err(|_| invalid("TAGS", "a name tag must be 32 bytes"))
+    NameTag::try_from(bytes).map_err(|_| invalid(Reason::Tags, "a name tag must be 32 bytes"))
 }
 
 fn leaf_hash(bytes: &[u8]) -> Result<LeafHash, Status> {
-    let hash = bytes.try_into().map_err(|_| invalid("INVALID", "a leaf hash must be 32 bytes"))?;
+    let hash =
+        bytes.try_into().map_err(|_| invalid(Reason::Invalid, "a leaf hash must be 32 bytes"))?;
     Ok(LeafHash::from_hash(Hash::from_bytes(hash)))
 }
 
 fn user(bytes: &[u8]) -> Result<PrincipalId, Status> {
-    PrincipalId::try_from(bytes).map_err(|_| invalid("INVALID", "a user ID must be 16 bytes"))
+    PrincipalId::try_from(bytes).map_err(|_| invalid(Reason::Invalid, "a user ID must be 16 bytes"))
 }
 
 fn slot_range(from: u64, to: u64) -> Result<(), Status> {
     if to < from || to - from > SLOTS_PER_QUERY {
         return Err(invalid(
-            "SLOT_RANGE",
+            Reason::SlotRange,
             "a slot range must be ascending and cover at most 1024 slots",
         ));
     }

@@ -11,7 +11,7 @@ use coffer_model::id::MemberId;
 use coffer_model::session::SessionProof;
 use coffer_proto::ask::{Signable, decode_message, reply_with, response_of};
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::{is_retryable, of_refusal, status, to_refusal};
+use coffer_service::grpc::status::{Reason, is_retryable, of_refusal, status, to_refusal};
 use coffer_service::grpc::watch::{name_wrapped, wraps};
 use coffer_service::observe::audit::{Note, note_of, note_outcomes};
 use tonic::{Code, Request, Response, Status};
@@ -96,7 +96,7 @@ impl Lookup {
                 self.list(&message).map(Draft::of_response)
             }
             Method::ListVersions => self.versions(&parse(message)?).map(Draft::of_response),
-            Method::Submit | Method::Check => return Err(invalid("INVALID", "not a read")),
+            Method::Submit | Method::Check => return Err(invalid(Reason::Invalid, "not a read")),
         };
         answered.or_else(|refusal| {
             Ok(Draft { is_repeatable: !is_later_page, ..Draft::of_refusal(refusal, &self.note)? })
@@ -105,7 +105,7 @@ impl Lookup {
 }
 
 pub(super) fn malformed(error: Malformed) -> Status {
-    invalid("MALFORMED", &error.to_string())
+    invalid(Reason::Malformed, &error.to_string())
 }
 
 fn parse<M: prost::Message + Default>(message: Bytes) -> Result<M, Status> {
@@ -123,7 +123,10 @@ impl Directory {
         if header.message != answer::message_hash(&message)
             || !wraps(&request, header.method.name())
         {
-            return Err(invalid("MALFORMED", "the request does not match its message or method"));
+            return Err(invalid(
+                Reason::Malformed,
+                "the request does not match its message or method",
+            ));
         }
         self.require_signing().await?;
         let route = match header.method {
@@ -175,7 +178,7 @@ impl Directory {
         request: &Request<pb::AskRequest>,
         header: &answer::Request,
     ) -> Result<Result<SessionProof, Status>, Status> {
-        let refused = |text| status(Code::Unauthenticated, "SESSION_REQUIRED", text, &[]);
+        let refused = |text| status(Code::Unauthenticated, Reason::SessionRequired, text, &[]);
         let Some(named) = header.session else {
             return Ok(Err(refused("this call requires a session; log in first")));
         };
@@ -218,7 +221,7 @@ impl Directory {
             && version(self.view().await?.into_view().0).await? < CORE_VERSION_SIGNED
         {
             let text = "answers are not signed until all members and gateways are upgraded";
-            return Err(status(Code::Unimplemented, "UNSUPPORTED", text, &[]));
+            return Err(status(Code::Unimplemented, Reason::Unsupported, text, &[]));
         }
         self.is_signing.store(true, Ordering::Relaxed);
         Ok(())

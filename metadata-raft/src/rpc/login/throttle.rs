@@ -7,7 +7,6 @@
 //! The leader counts. The other members ask it for its counts, so that they hold when another one leads.
 
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use coffer_model::hash::Hash;
@@ -16,7 +15,8 @@ use coffer_proto::internal as pb;
 use coffer_proto::internal::member_service_client::MemberServiceClient;
 use coffer_service::grpc::call::contained;
 use coffer_service::grpc::caller::Network;
-use coffer_service::grpc::status::status_with_retry;
+use coffer_service::grpc::status::{Reason, status_with_retry};
+use parking_lot::Mutex;
 use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -84,7 +84,7 @@ impl Guesses {
         now_ms: u64,
     ) -> Result<(), Status> {
         let at = self.places(name, from);
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         counts.begin(now_ms / MINUTE_MS);
         let is_familiar = counts.familiar[at.share] == at.mark;
         let refused = if counts.shares[at.share] >= SHARE_MAX {
@@ -100,7 +100,7 @@ impl Guesses {
         };
         if let Some(text) = refused {
             let left = Duration::from_millis(MINUTE_MS - now_ms % MINUTE_MS);
-            let (code, reason) = (Code::ResourceExhausted, "TOO_MANY_ATTEMPTS");
+            let (code, reason) = (Code::ResourceExhausted, Reason::TooManyAttempts);
             return Err(status_with_retry(code, reason, text, &[], left));
         }
         for count in counts.of(&at) {
@@ -112,7 +112,7 @@ impl Guesses {
     /// The password was right: it was no guess.
     pub(crate) fn forgive(&self, name: &UserName, from: Option<IpAddr>) {
         let at = self.places(name, from);
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         for count in counts.of(&at) {
             *count = count.saturating_sub(1);
         }
@@ -121,7 +121,7 @@ impl Guesses {
 
     /// What the other members are told.
     pub(crate) fn told(&self) -> pb::GetGuessesResponse {
-        let counts = self.lock();
+        let counts = self.counts.lock();
         pb::GetGuessesResponse {
             minute: counts.minute,
             shares: sparse(&counts.shares),
@@ -133,7 +133,7 @@ impl Guesses {
 
     /// Takes over what the leader told.
     pub(crate) fn learn(&self, told: &pb::GetGuessesResponse) {
-        let mut counts = self.lock();
+        let mut counts = self.counts.lock();
         for (place, mark) in dense(&told.familiar) {
             counts.familiar[place] = mark;
         }
@@ -194,10 +194,6 @@ impl Guesses {
             network: place(&hash(&format!(" {network}"))),
             mark: u16::from_le_bytes([share[2], share[3]]).max(1),
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

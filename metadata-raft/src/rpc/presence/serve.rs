@@ -18,7 +18,7 @@ use coffer_proto::v1::peers_service_server::PeersService;
 use coffer_proto::{
     ADDRESSES_PER_PEER, FILES_PER_FIND, FILES_PER_PEER, PAGE_SIZE_MAX, SESSIONS_PER_FEED, v1 as pb,
 };
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
 use coffer_service::observe::audit::{Note, note_of};
 use coffer_service::tls::peer_certificate::names_session;
 use futures_util::StreamExt;
@@ -75,12 +75,15 @@ fn client(
 
 fn of_gateways() -> Status {
     let text = "this call is available only through a gateway's files API";
-    status(Code::Unimplemented, "UNSUPPORTED", text, &[])
+    status(Code::Unimplemented, Reason::Unsupported, text, &[])
 }
 
 fn file(version: &pb::VersionOfFile) -> Result<FileVersion, Status> {
     let inode = InodeId::try_from(&version.inode[..]);
-    Ok((inode.map_err(|_| invalid("INODE", "an inode ID must be 16 bytes"))?, version.version))
+    Ok((
+        inode.map_err(|_| invalid(Reason::Inode, "an inode ID must be 16 bytes"))?,
+        version.version,
+    ))
 }
 
 impl PeerCalls {
@@ -289,14 +292,14 @@ impl PeersService for PeerCalls {
             || message.files.len() > FILES_PER_PEER;
         if is_too_long || message.certificate.is_empty() {
             let text = "a peer is limited to a 2 KiB certificate, a 64-byte name, 8 addresses and 1,024 files";
-            return Err(invalid("ARGUMENT_INVALID", text));
+            return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
         let (session, session_key) = (proof.certificate, *proof.key.as_bytes());
         if !message.leaving && !names_session(&message.certificate, &session) {
             // Otherwise somebody could pass off the machine of another user as the own one.
             let text = "the peer's certificate must be issued for its session";
-            return Err(invalid("ARGUMENT_INVALID", text));
+            return Err(invalid(Reason::ArgumentInvalid, text));
         }
         let caller = self.caller(proof, note).await?;
         let (now_ms, at) = (self.context.group.clock.unix_ms(), self.moment());
@@ -324,7 +327,7 @@ impl PeersService for PeerCalls {
         let noted = self.presence.heartbeat(at, now_ms, (session, who), about, files);
         let (known, next) = noted.map_err(|_| {
             let text = "too many peers online: the limit is 16 per user and 10,000 per cluster";
-            status(Code::ResourceExhausted, "TOO_MANY_PEERS", text, &[])
+            status(Code::ResourceExhausted, Reason::TooManyPeers, text, &[])
         })?;
         let next_ms = u32::try_from(next.as_millis()).unwrap_or(u32::MAX);
         Ok(Response::new(pb::HeartbeatResponse { known, next_ms, time_ms: now_ms }))
@@ -345,7 +348,7 @@ impl PeersService for PeerCalls {
         let token = &message.page_token;
         if !token.is_empty() && !token.rsplit_once('/').is_some_and(|(_, id)| is_id(id)) {
             return Err(invalid(
-                "PAGE_TOKEN_INVALID",
+                Reason::PageTokenInvalid,
                 "the page token belongs to a different listing",
             ));
         }
@@ -398,7 +401,7 @@ impl PeersService for PeerCalls {
         let (proof, note) = (self.context.proof(&request)?, note_of(&request));
         let message = request.into_inner();
         if message.files.len() > FILES_PER_FIND {
-            return Err(invalid("QUERIES", "at most 64 files are allowed per call"));
+            return Err(invalid(Reason::Queries, "at most 64 files are allowed per call"));
         }
         let files = message.files.iter().map(file).collect::<Result<Vec<_>, _>>()?;
         let session = proof.certificate;
@@ -439,7 +442,7 @@ impl PeersService for PeerCalls {
         self.context.here()?;
         let callers = request.into_inner().callers;
         if callers.len() > SESSIONS_PER_FEED {
-            return Err(invalid("QUERIES", "at most 1,024 sessions are allowed per call"));
+            return Err(invalid(Reason::Queries, "at most 1,024 sessions are allowed per call"));
         }
         let caller = self.caller(proof, note).await?;
         let served: Vec<ServedSession> = callers
@@ -467,7 +470,7 @@ impl PeersService for PeerCalls {
         let (proof, note) = (self.context.proof(&request)?, note_of(&request));
         let name: UserName =
             request.into_inner().user.parse().map_err(|error: coffer_model::name::NameError| {
-                invalid("NAME_INVALID", &error.to_string())
+                invalid(Reason::NameInvalid, &error.to_string())
             })?;
         let caller = self.caller(proof, note).await?;
         let from = caller.principal;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coffer_proto::internal as pb;
 use coffer_proto::internal::snapshot_service_server::SnapshotService;
-use coffer_service::grpc::status::{status, status_with_retry};
+use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -59,7 +59,8 @@ impl SnapshotService for Snapshots {
         let mut response = pb::HashStateResponse { unchecked_from, ..Default::default() };
         // A member that is behind starts with a later call.
         if unchecked_from.is_none() && (1..=self.recent.latest()).contains(&revision) {
-            let gone = || status(Code::Aborted, "STATE_GONE", "that state is not retained", &[]);
+            let gone =
+                || status(Code::Aborted, Reason::StateGone, "that state is not retained", &[]);
             let hashing = self.hashes.of(revision, || self.recent.at(revision)).ok_or_else(gone)?;
             if let Hashing::Done(hash) = hashing {
                 response.hash = hash.as_bytes().to_vec().into();
@@ -77,7 +78,7 @@ impl SnapshotService for Snapshots {
         let turn = Arc::clone(&self.turn).try_acquire_owned().map_err(|_| {
             let text = "another snapshot is being received";
             let retry = SNAPSHOT_RETRY;
-            status_with_retry(Code::ResourceExhausted, "SNAPSHOT_UNDER_WAY", text, &[], retry)
+            status_with_retry(Code::ResourceExhausted, Reason::SnapshotUnderWay, text, &[], retry)
         })?;
         let turn = Arc::new(turn);
         let mut pieces = request.into_inner();
@@ -178,7 +179,7 @@ async fn next_piece(pieces: &mut Pieces) -> Result<Option<bytes::Bytes>, Status>
         Ok(piece) => Ok(piece?.map(|piece| piece.message)),
         Err(_) => {
             let text = "timed out waiting for the next part of the snapshot";
-            Err(status(Code::DeadlineExceeded, "SNAPSHOT_STALLED", text, &[]))
+            Err(status(Code::DeadlineExceeded, Reason::SnapshotStalled, text, &[]))
         }
     }
 }
@@ -186,13 +187,13 @@ async fn next_piece(pieces: &mut Pieces) -> Result<Option<bytes::Bytes>, Status>
 fn snapshot_refused(error: &SnapshotError) -> Status {
     let (code, reason) = match error {
         SnapshotError::Version(_) | SnapshotError::LaterState(_) => {
-            (Code::Unimplemented, "SNAPSHOT_VERSION")
+            (Code::Unimplemented, Reason::SnapshotVersion)
         }
-        SnapshotError::Foreign(_) => (Code::FailedPrecondition, "SNAPSHOT_FOREIGN"),
+        SnapshotError::Foreign(_) => (Code::FailedPrecondition, Reason::SnapshotForeign),
         SnapshotError::Malformed(_) | SnapshotError::Damaged(_) => {
-            (Code::InvalidArgument, "SNAPSHOT_DAMAGED")
+            (Code::InvalidArgument, Reason::SnapshotDamaged)
         }
-        SnapshotError::Store(_) => (Code::Internal, "STORE_FAILED"),
+        SnapshotError::Store(_) => (Code::Internal, Reason::StoreFailed),
     };
     status(code, reason, &error.to_string(), &[])
 }

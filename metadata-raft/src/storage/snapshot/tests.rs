@@ -376,7 +376,7 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     for fault in [WriteFault::NotDone, WriteFault::DoneButReported] {
         let receiver = Receiver::new();
         let received = receiver.receive(&good).unwrap();
-        *receiver.store.fault.lock().unwrap() = Some(fault);
+        *receiver.store.fault.lock() = Some(fault);
         received.swap_in().unwrap_err();
         assert!(receiver.store.poison().reason().is_some());
         // In the process the old state stays, so that nobody sees what may not be durable.
@@ -394,7 +394,7 @@ fn a_crash_at_any_step_leaves_the_old_state_or_the_new() {
     let receiver = Receiver::new();
     let mut receiving = receiver.begin(&good[0]).unwrap();
     receiving.take(&good[1]).unwrap();
-    *receiver.store.fault.lock().unwrap() = Some(WriteFault::DoneButReported);
+    *receiver.store.fault.lock() = Some(WriteFault::DoneButReported);
     let error = receiving.take(&good[2]).unwrap_err();
     assert!(matches!(error, SnapshotError::Store(StoreError::Poisoned(_))), "{error}");
     assert_eq!(receiver.after_crash(), Found::old(&receiver.rows));

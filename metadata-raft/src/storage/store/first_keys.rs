@@ -1,9 +1,9 @@
 //! The first keys of tables that lose their first rows all the time.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use coffer_metadata_core::Table;
+use parking_lot::{Mutex, MutexGuard};
 
 /// The first keys of tables that lose their first rows all the time; no row stands before them. A scan from the beginning
 /// would pass all removed rows that are not compacted yet, and the state machine reads the first rows with every bundle.
@@ -16,7 +16,7 @@ impl FirstKeys {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, BTreeMap<Table, Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub(super) fn of(&self, table: Table) -> Option<Vec<u8>> {

@@ -14,9 +14,9 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use coffer_service::files::PRIVATE_FILE;
+use parking_lot::Mutex;
 
 use super::{StoreError, damaged};
 
@@ -59,7 +59,7 @@ impl DurableMark {
 
     /// Everything up to this change is durable.
     pub(super) fn raise(&self, durable: u64) -> io::Result<()> {
-        let mut held = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.file.lock();
         if durable > held.1 {
             let mut bytes = [0; BYTES];
             bytes[..8].copy_from_slice(&durable.to_le_bytes());
@@ -73,7 +73,7 @@ impl DurableMark {
     /// Makes it durable.
     pub(super) fn sync(&self) -> io::Result<()> {
         // Writers do not wait for it.
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).0.try_clone()?;
+        let file = self.file.lock().0.try_clone()?;
         file.sync_data()
     }
 }

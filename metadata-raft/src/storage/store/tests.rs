@@ -234,9 +234,9 @@ async fn a_failed_write_poisons_the_store() {
         {
             let (store, mut log, mut machine) = stores(&dir);
             log.blocking_append([commands(0, 1)]).await.unwrap();
-            *store.fault.lock().unwrap() = Some(fault);
+            *store.fault.lock() = Some(fault);
             log.blocking_append([commands(1, 1)]).await.unwrap_err();
-            *store.fault.lock().unwrap() = None;
+            *store.fault.lock() = None;
             assert!(store.poison().reason().is_some());
             store.poison().poisoned().await;
             log.blocking_append([commands(1, 1)]).await.unwrap_err();

@@ -127,7 +127,6 @@ impl Subtrees for LogTree<'_> {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use std::sync::Arc;
 

@@ -113,7 +113,7 @@ fn no_receipt_is_broken_however_puts_and_renewals_race_with_forgetting() {
         // In this order: what was released later can only have been forgotten later.
         let until = LogTime::from_unix_ms(released.load(Ordering::SeqCst));
         assert!(is_here || until > receipt.held.keep_until, "forgotten before its time");
-        let mut promised = promised.lock().unwrap();
+        let mut promised = promised.lock();
         let longest = promised.entry(id).or_insert(LogTime::ZERO);
         *longest = (*longest).max(receipt.held.keep_until);
     };
@@ -122,12 +122,12 @@ fn no_receipt_is_broken_however_puts_and_renewals_race_with_forgetting() {
             let (opened, chunks, released) = (&opened, &chunks, &released);
             let (holds, counts) = (&holds, &counts);
             scope.spawn(move || {
-                let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+                let mut dice = Rng::with_seed(seed);
                 while released.load(Ordering::SeqCst) < START.plus_ms(400 * HOUR).unix_ms() {
-                    let chunk = &chunks[usize::try_from(dice.below(8)).unwrap()];
+                    let chunk = &chunks[usize::try_from(dice.u64(..8)).unwrap()];
                     let now = LogTime::from_unix_ms(released.load(Ordering::SeqCst));
-                    let until = now.plus_ms(dice.below(3 * HOUR));
-                    let receipts = if dice.below(2) == 0 {
+                    let until = now.plus_ms(dice.u64(..3 * HOUR));
+                    let receipts = if dice.u64(..2) == 0 {
                         opened.put(std::slice::from_ref(chunk), until).unwrap()
                     } else {
                         let renewed = opened.extend(&[chunk.id()], until).unwrap();
@@ -138,10 +138,10 @@ fn no_receipt_is_broken_however_puts_and_renewals_race_with_forgetting() {
                 }
             });
         }
-        let mut dice = Dice(7);
+        let mut dice = Rng::with_seed(7);
         for _ in 0..400 {
             let until = LogTime::from_unix_ms(released.load(Ordering::SeqCst));
-            let until = until.plus_ms(dice.below(2 * HOUR) + 1);
+            let until = until.plus_ms(dice.u64(..2 * HOUR) + 1);
             released.store(until.unix_ms(), Ordering::SeqCst);
             opened.store.take_up(&[], &ids(&chunks), 1, None).unwrap();
             counts[1].fetch_add(forget(&opened, &chunks, until), Ordering::Relaxed);

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use fastrand::Rng;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::disk::{Disk, Room, Segment};
 
@@ -93,18 +96,6 @@ struct File {
 #[derive(Clone, Default)]
 pub(crate) struct Platter(Arc<(Mutex<State>, Condvar)>);
 
-/// Random enough, and the same for the same seed.
-pub(crate) struct Dice(pub(crate) u64);
-
-impl Dice {
-    pub(crate) fn below(&mut self, limit: u64) -> u64 {
-        self.0 ^= self.0 << 13;
-        self.0 ^= self.0 >> 7;
-        self.0 ^= self.0 << 17;
-        (self.0 >> 16) % limit
-    }
-}
-
 fn put(bytes: &mut Vec<u8>, at: usize, new: &[u8]) {
     if bytes.len() < at + new.len() {
         bytes.resize(at + new.len(), 0);
@@ -114,7 +105,7 @@ fn put(bytes: &mut Vec<u8>, at: usize, new: &[u8]) {
 
 impl Platter {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.0.lock().unwrap()
+        self.0.0.lock()
     }
 
     /// A disk that is as this one is now, and goes its own way from here. Nothing goes wrong with it.
@@ -212,14 +203,14 @@ impl Platter {
     }
 
     /// The power goes: of what was not synced, each sector is kept or lost as the dice fall.
-    pub(crate) fn lose_power(&self, dice: &mut Dice) {
+    pub(crate) fn lose_power(&self, dice: &mut Rng) {
         for file in self.state().files.values_mut() {
             for (at, bytes) in std::mem::take(&mut file.pending) {
                 let mut from = 0;
                 while from < bytes.len() {
                     let to = ((at + from) / SECTOR + 1) * SECTOR - at;
                     let to = to.min(bytes.len());
-                    if dice.below(2) == 0 {
+                    if dice.u64(..2) == 0 {
                         put(&mut file.durable, at + from, &bytes[from..to]);
                     }
                     from = to;
@@ -367,7 +358,7 @@ impl Segment for OpenFile {
         let mut state = self.0.state();
         state.syncs += 1;
         while state.held {
-            state = self.0.0.1.wait(state).unwrap();
+            self.0.0.1.wait(&mut state);
         }
         // While it waited, it may have been told to fail.
         let fault = fault.or(state.fault);

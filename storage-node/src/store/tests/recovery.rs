@@ -532,7 +532,7 @@ fn what_a_start_finds_is_durable_before_it_is_promised() {
         opened.put(&chunks, START).unwrap();
         opened.close();
         // Nothing waits for a sync, or none of it is kept.
-        platter.lose_power(&mut Dice(u64::MAX));
+        platter.lose_power(&mut Rng::with_seed(u64::MAX));
         let opened = open(platter.clone(), index.path(), SMALL);
         opened.assert_has(&chunks);
         opened.close();
@@ -551,11 +551,11 @@ fn nothing_acknowledged_is_lost_whatever_happens() {
 }
 
 fn simulate(seed: u64) {
-    let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+    let mut dice = Rng::with_seed(seed);
     let (platter, volume) = (Platter::default(), tempfile::tempdir().unwrap());
     let (index, older) = (volume.path().join("index"), volume.path().join("older"));
     let pool: Vec<_> =
-        (0..24).map(|at| chunk(at, usize::try_from(dice.below(3000) + 1).unwrap())).collect();
+        (0..24).map(|at| chunk(at, usize::try_from(dice.u64(..3000) + 1).unwrap())).collect();
     let mut acknowledged: BTreeMap<ChunkId, LogTime> = BTreeMap::new();
     let mut now = START;
     for _ in 0..12 {
@@ -566,15 +566,15 @@ fn simulate(seed: u64) {
             let row = opened.store.index().location(&ShardKey::replica(chunk.id())).unwrap();
             assert!(row.unwrap().keep_until >= *until, "a promise is shorter than it was");
         }
-        let ends_badly = dice.below(3) > 0;
+        let ends_badly = dice.u64(..3) > 0;
         for step in 0..8 {
-            now = now.plus_ms(dice.below(HOUR));
+            now = now.plus_ms(dice.u64(..HOUR));
             if ends_badly && step == 7 {
                 let faults = [Fault::Write, Fault::WriteReported, Fault::Sync, Fault::SyncReported];
-                platter.fail(Some(faults[usize::try_from(dice.below(4)).unwrap()]));
+                platter.fail(Some(faults[usize::try_from(dice.u64(..4)).unwrap()]));
             }
-            let some: Vec<_> = pool.iter().filter(|_| dice.below(4) == 0).cloned().collect();
-            let receipts = if dice.below(4) == 0 {
+            let some: Vec<_> = pool.iter().filter(|_| dice.u64(..4) == 0).cloned().collect();
+            let receipts = if dice.u64(..4) == 0 {
                 opened.extend(&ids(&some), now).map(|it| it.into_iter().flatten().collect())
             } else {
                 opened.put(&some, now)
@@ -586,10 +586,10 @@ fn simulate(seed: u64) {
         }
         platter.fail(None);
         opened.close();
-        if dice.below(2) == 0 {
+        if dice.u64(..2) == 0 {
             platter.lose_power(&mut dice);
         }
-        match dice.below(4) {
+        match dice.u64(..4) {
             0 => std::fs::remove_dir_all(&index).unwrap(),
             1 if older.exists() => {
                 std::fs::remove_dir_all(&index).unwrap();

@@ -2,7 +2,7 @@
 //! or is slow is given up for this file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -10,10 +10,11 @@ use coffer_model::chunk::SealedChunk;
 use coffer_model::id::{ChunkId, InodeId};
 use coffer_proto::v1 as pb;
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{sleep, timeout};
 
 use super::division::{Division, highest};
-use super::{Given, Peer, PeerId, Sources, lock};
+use super::{Given, Peer, PeerId, Sources};
 use crate::local::cache::ChunkCache;
 use crate::metadata::verify::id_bytes;
 
@@ -159,7 +160,7 @@ impl State {
 
 impl FileSources {
     fn state(&self) -> MutexGuard<'_, State> {
-        lock(&self.state)
+        self.state.lock()
     }
 
     /// Asks the cluster who has the file, and connects to those that are new.
@@ -170,7 +171,7 @@ impl FileSources {
         let file = pb::VersionOfFile { inode: id_bytes(self.inode), version: self.version };
         let request = pb::FindSourcesRequest { files: vec![file], fetching: self.waits };
         let login = connection.login();
-        let answer = peers.find_sources(&login.credentials, request);
+        let answer = peers.find_sources(Some(&login.credentials), request);
         let answer = match timeout(ASK_TIMEOUT, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
@@ -181,7 +182,7 @@ impl FileSources {
         };
         let named = answer.sources.iter().take(SOURCES_MAX).map(|source| (peer_id(source), source));
         let reached = named.map(|(id, source)| async move {
-            let is_wanted = !lock(&self.sources.liars).contains(&id);
+            let is_wanted = !self.sources.liars.lock().contains(&id);
             let peer = if is_wanted { self.sources.reach(id, source).await } else { None };
             peer.map(|peer| (id, peer))
         });
@@ -197,7 +198,7 @@ impl FileSources {
             .collect();
         let mut state = self.state();
         // A new leader knows nobody for some seconds. A machine that is really gone fails when it is asked.
-        let liars = lock(&self.sources.liars).clone();
+        let liars = self.sources.liars.lock().clone();
         let known = state.peers.iter().filter(|(id, _)| !liars.contains(id));
         for (id, peer) in known.take(SOURCES_MAX.saturating_sub(reached.len())) {
             reached.entry(*id).or_insert_with(|| peer.clone());
@@ -344,7 +345,7 @@ impl FileSources {
     /// What a machine gave was not the chunk. It is not asked for anything again.
     pub(crate) fn lied(&self, id: PeerId) {
         tracing::warn!(peer = %id, "peer returned a corrupt chunk; skipping this peer");
-        lock(&self.sources.liars).insert(id);
+        self.sources.liars.lock().insert(id);
         let mut state = self.state();
         state.leave(id);
         state.whole.remove(&id);

@@ -378,7 +378,6 @@ fn conflict_name(name: &FileName, time_ns: i64, copy: u32) -> Result<FileName, C
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use super::*;
 

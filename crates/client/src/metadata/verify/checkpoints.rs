@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use coffer_model::encoding::{decode, encode};
 use coffer_model::hash::Hash;
 use coffer_service::files::{PRIVATE_FILE, write_atomically};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::record::Delegations;
 
@@ -73,7 +74,7 @@ impl Checkpoints {
 
     fn lock(&self) -> MutexGuard<'_, Loaded> {
         let load = || Mutex::new(self.path.as_deref().and_then(load).unwrap_or_default());
-        self.loaded.get_or_init(load).lock().unwrap_or_else(PoisonError::into_inner)
+        self.loaded.get_or_init(load).lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Who signed an op: sessions, the identities that vouch for them, and the records of users and groups.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_model::bundle::{Author, NOT_AFTER_MS_MAX, OpProof, ProvenOp};
@@ -75,7 +75,7 @@ impl Verifier {
             identity.counts_at(content.issued) && certificate.verify(&identity.key).is_ok()
         };
         let Some(Identity { key: identity, .. }) = identities.into_iter().find(vouches) else {
-            self.unproven().insert(content.principal);
+            self.unproven.lock().insert(content.principal);
             return Err(refused("not vouched for by its user"));
         };
         let logged_well = match &op.op {
@@ -107,7 +107,7 @@ impl Verifier {
     }
 
     fn admit_owner(&self, home: InodeId, owner: PrincipalId) -> Result<(), ClientError> {
-        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = self.owners.lock();
         if *owners.entry(home).or_insert(owner) == owner {
             return Ok(());
         }
@@ -116,13 +116,13 @@ impl Verifier {
 
     /// Whether it is known which home belongs to somebody.
     pub(crate) fn knows_owner(&self, owner: PrincipalId) -> bool {
-        let owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let owners = self.owners.lock();
         owners.values().any(|it| *it == owner)
     }
 
     /// Who made a group; nobody for a user.
     pub(crate) fn founder(&self, group: PrincipalId) -> Option<PrincipalId> {
-        let founders = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
+        let founders = self.founders.lock();
         founders.get(&group).copied()
     }
 
@@ -139,7 +139,7 @@ impl Verifier {
         self.admit_identity(group.principal, identity)?;
         self.admit_identity(group.founder, group.founder_identity)?;
         self.admit_owner(group.home, group.principal)?;
-        let mut founders = self.founders.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut founders = self.founders.lock();
         founders.insert(group.principal, group.founder);
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Verifier {
 
     /// The own home.
     pub(crate) fn admit_home(&self, home: InodeId) {
-        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut owners = self.owners.lock();
         owners.insert(home, self.own);
     }
 
@@ -172,12 +172,12 @@ impl Verifier {
         principal: PrincipalId,
         identity: PublicKey,
     ) -> Result<(), ClientError> {
-        let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut identities = self.identities.lock();
         let known = identities.entry(principal).or_insert_with(|| vec![Identity::of(identity)]);
         if known.iter().any(|known| known.key == identity) {
             return Ok(());
         }
-        self.unproven().insert(principal);
+        self.unproven.lock().insert(principal);
         Err(ClientError::tampered(format!("the user {principal} has two identities")))
     }
 
@@ -187,7 +187,7 @@ impl Verifier {
         principal: PrincipalId,
         all: Vec<Identity>,
     ) -> Result<(), ClientError> {
-        let mut identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut identities = self.identities.lock();
         let known = identities.entry(principal).or_default();
         if !known.iter().all(|known| all.iter().any(|it| it.key == known.key)) {
             return Err(ClientError::tampered(format!("the user {principal} has two identities")));
@@ -235,13 +235,9 @@ impl Verifier {
         Ok(all)
     }
 
-    fn unproven(&self) -> MutexGuard<'_, BTreeSet<PrincipalId>> {
-        self.unproven.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Users whose identities have to be asked for, before something is refused that names one.
     pub(crate) fn take_unproven(&self) -> BTreeSet<PrincipalId> {
-        std::mem::take(&mut *self.unproven())
+        std::mem::take(&mut *self.unproven.lock())
     }
 
     /// A user record: set by the user's own identity, under the user's name. With it all identities of the user, the present
@@ -299,7 +295,7 @@ impl Verifier {
     }
 
     fn identities(&self, principal: PrincipalId) -> Vec<Identity> {
-        let identities = self.identities.lock().unwrap_or_else(PoisonError::into_inner);
+        let identities = self.identities.lock();
         identities.get(&principal).cloned().unwrap_or_default()
     }
 }

@@ -6,7 +6,7 @@ mod ledger;
 mod rounds;
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,6 +19,7 @@ use coffer_model::id::{ClusterId, MemberId};
 use coffer_proto::ask::{Signable, encode_message, response_of};
 use coffer_proto::v1 as pb;
 use coffer_service::grpc::status::of_refusal;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::{Code, Status};
 
 pub(crate) use self::descriptors::Descriptors;
@@ -144,7 +145,7 @@ impl Members {
         let call = Call::new(Some(session), Method::Read, encode_message(&request));
         match self.ask(call).await? {
             Some(reply) => open(reply),
-            None => Ok(self.transport.read(session, request).await),
+            None => Ok(self.transport.read(Some(session), request).await),
         }
     }
 
@@ -157,7 +158,7 @@ impl Members {
         let call = Call::new(Some(session), Method::List, encode_message(&request));
         match self.ask(Call { is_later_page: !request.page_token.is_empty(), ..call }).await? {
             Some(reply) => open(reply),
-            None => Ok(self.transport.list(session, request).await),
+            None => Ok(self.transport.list(Some(session), request).await),
         }
     }
 
@@ -170,7 +171,7 @@ impl Members {
         let call = Call::new(Some(session), Method::ListVersions, encode_message(&request));
         match self.ask(call).await? {
             Some(reply) => open(reply),
-            None => Ok(self.transport.list_versions(session, request).await),
+            None => Ok(self.transport.list_versions(Some(session), request).await),
         }
     }
 
@@ -374,7 +375,7 @@ impl Members {
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.ledger.lock()
     }
 
     /// Adopts what other processes have verified, and with `write` saves the result. Blocks.

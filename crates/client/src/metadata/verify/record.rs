@@ -1,7 +1,7 @@
 //! Access records. One is valid if the home's owner signed it, or a user who had the right by valid records before it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use coffer_model::access::{AccessLeaf, Member, Revocation};
 use coffer_model::authorize::{AccessList, Listed, access, highest_role};
@@ -121,8 +121,7 @@ impl Verifier {
             payload_hash(&leaf.payload) == access.members,
             "an access list that differs from the signed one",
         )?;
-        let owner =
-            self.owners.lock().unwrap_or_else(PoisonError::into_inner).get(&access.home).copied();
+        let owner = self.owners.lock().get(&access.home).copied();
         ensure(
             owner == Some(access.owner),
             "an access record that names the wrong owner for its home",

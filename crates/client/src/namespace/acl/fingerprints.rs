@@ -66,7 +66,6 @@ impl Session {
 }
 
 #[cfg(test)]
-#[expect(clippy::unwrap_used)]
 mod tests {
     use coffer_model::id::PrincipalId;
 

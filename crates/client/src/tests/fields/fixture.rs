@@ -78,7 +78,7 @@ impl Fixture {
             ada.request_purge(&key, &file, parts).await.unwrap();
         }
         it.earlier = it.cluster.snapshot();
-        it.keys.prepare(&it.gateway.log.lock().unwrap().submitted);
+        it.keys.prepare(&it.gateway.log.lock().submitted);
         it.cluster.tick(START_MS + 2000);
         let dan = it.cluster.renew(users.remove("dan").unwrap(), &nowhere).await;
         it.add_user("dan", it.cluster.login_state(&dan, &nowhere).await);
@@ -159,7 +159,7 @@ impl Fixture {
             }
             session.save_marks().await.unwrap();
         }
-        self.keys.prepare(&self.gateway.log.lock().unwrap().submitted);
+        self.keys.prepare(&self.gateway.log.lock().submitted);
         self.present = self.cluster.snapshot();
     }
 

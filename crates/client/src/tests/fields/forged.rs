@@ -48,7 +48,7 @@ enum Verb<'a> {
 impl Fixture {
     /// Every change that the cluster has accepted, oldest first.
     pub(super) fn changes(&self) -> Vec<AnyChange> {
-        let log = self.gateway.log.lock().unwrap();
+        let log = self.gateway.log.lock();
         let ops =
             log.submitted.iter().flat_map(|it| it.submission.bundle.ops.iter().zip(&it.outcomes));
         let accepted = ops.filter(|(_, outcome)| outcome.is_ok());

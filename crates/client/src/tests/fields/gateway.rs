@@ -1,12 +1,13 @@
 //! A gateway in front of the in-memory cluster. It records submissions, and passes every directory response through a hook.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coffer_model::bundle::{Outcomes, Submission};
 use coffer_model::encoding::decode;
 use coffer_model::id::ChunkId;
 use coffer_proto::v1 as pb;
-use coffer_service::grpc::status::status;
+use coffer_service::grpc::status::{Reason, status};
+use parking_lot::Mutex;
 use prost::Message as _;
 use tonic::{Code, Status};
 
@@ -80,15 +81,15 @@ impl Gateway {
         honest: impl Future<Output = Result<T, Status>> + Send + 'a,
     ) -> Answer<'a, T> {
         let is_accepted = |it: &&Submitted| it.outcomes.iter().any(Result::is_ok);
-        let phase = self.log.lock().unwrap().submitted.iter().filter(is_accepted).count();
+        let phase = self.log.lock().submitted.iter().filter(is_accepted).count();
         Box::pin(async move {
-            if *self.server.lock().unwrap() == Server::Stopped {
+            if *self.server.lock() == Server::Stopped {
                 return Err(Status::unavailable("stopped"));
             }
             let (call, honest) = (Call { response: name_of::<T>(), request, phase }, honest.await?);
-            let altered = self.hook.lock().unwrap()(&call, &|| Message::of(&honest));
+            let altered = self.hook.lock()(&call, &|| Message::of(&honest));
             let Some(altered) = altered else { return Ok(honest) };
-            let log = &mut *self.log.lock().unwrap();
+            let log = &mut *self.log.lock();
             log.altered_at.get_or_insert(log.submitted.len());
             Ok(altered.typed())
         })
@@ -97,7 +98,7 @@ impl Gateway {
 
 macro_rules! relay {
     ($($method:ident($request:ident without $volatile:ident) -> $response:ident;)*) => {$(
-        fn $method<'a>(&'a self, by: &'a Credentials, request: pb::$request) -> Answer<'a, pb::$response> {
+        fn $method<'a>(&'a self, by: Option<&'a Credentials>, request: pb::$request) -> Answer<'a, pb::$response> {
             let stable = pb::$request { $volatile: 0, ..request.clone() };
             self.relay(stable.encode_to_vec(), self.cluster.$method(by, request))
         }
@@ -113,6 +114,10 @@ macro_rules! forward {
 }
 
 impl Transport for Gateway {
+    fn delegate(&self) -> Option<&dyn Transport> {
+        Some(&*self.cluster)
+    }
+
     fn submit<'a>(
         &'a self,
         by: Option<&'a Credentials>,
@@ -123,22 +128,22 @@ impl Transport for Gateway {
             let response = self.cluster.submit(by, request).await;
             let outcomes = response.as_ref().map(|it| decode("outcomes", &it.outcomes).unwrap());
             let outcomes = outcomes.unwrap_or_default();
-            self.log.lock().unwrap().submitted.push(Submitted { submission, outcomes });
+            self.log.lock().submitted.push(Submitted { submission, outcomes });
             response
         })
     }
 
     fn read<'a>(
         &'a self,
-        by: &'a Credentials,
+        by: Option<&'a Credentials>,
         request: pb::ReadRequest,
     ) -> Answer<'a, pb::ReadResponse> {
-        let server = *self.server.lock().unwrap();
+        let server = *self.server.lock();
         let stable = pb::ReadRequest { min_revision: 0, ..request.clone() };
         self.relay(stable.encode_to_vec(), async move {
             let is_path = |it: &pb::Query| matches!(it.query, Some(pb::query::Query::Path(_)));
             if server == Server::LacksPaths && request.queries.iter().any(is_path) {
-                return Err(status(Code::InvalidArgument, "QUERIES", "unknown query", &[]));
+                return Err(status(Code::InvalidArgument, Reason::Queries, "unknown query", &[]));
             }
             let response = self.cluster.read(by, request).await?;
             if server != Server::PagesKeys {
@@ -157,15 +162,6 @@ impl Transport for Gateway {
     }
 
     forward! {
-        start_registration(request: pb::StartRegistrationRequest) -> StartRegistrationResponse;
-        start_login(request: pb::StartLoginRequest) -> StartLoginResponse;
-        finish_login(request: pb::FinishLoginRequest) -> FinishLoginResponse;
-        get_keyring(request: pb::GetKeyringRequest) -> GetKeyringResponse;
-        get_sealed_session(request: pb::GetSealedSessionRequest) -> GetSealedSessionResponse;
-        get_descriptor(request: pb::GetDescriptorRequest) -> GetDescriptorResponse;
-        get_status() -> GetStatusResponse;
-        find_home(by: Option<&'a Credentials>, request: pb::FindHomeRequest) -> FindHomeResponse;
-        list_events(by: Option<&'a Credentials>, request: pb::ListEventsRequest) -> ListEventsResponse;
         put_chunks(by: &'a Credentials, ids: &'a [ChunkId], request: pb::PutChunksRequest) -> PutChunksResponse;
         get_chunks(by: &'a Credentials, request: pb::GetChunksRequest) -> GetChunksResponse;
         renew_receipts(by: &'a Credentials, request: pb::RenewReceiptsRequest) -> RenewReceiptsResponse;

@@ -104,7 +104,7 @@ operations! { s, c;
         "read shared file" by &[GUEST] => content(s, &path("/ada/note"), None).await;
         "read through group" by &[MEMBER] => content(s, &path("/ada/club/file"), None).await;
         "read with paged keys" by &[OWNER] => {
-            *c.gateway.server.lock().unwrap() = Server::PagesKeys;
+            *c.gateway.server.lock() = Server::PagesKeys;
             content(s, &c.at("dir/inner"), None).await
         };
     }
@@ -154,7 +154,7 @@ operations! { s, c;
         "undelete" by ALL => done(s.undelete(&c.at("dir/gone")).await);
         "restore version" by ALL, into "file" => done(s.restore_version(&c.at("file"), 2).await);
         "restore on older server" by &[OWNER] => {
-            *c.gateway.server.lock().unwrap() = Server::LacksPaths;
+            *c.gateway.server.lock() = Server::LacksPaths;
             done(s.restore(&c.at("old"), Which::Version(1), &c.at("new")).await)
         };
         "restore tree" by ALL => {

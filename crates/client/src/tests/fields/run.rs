@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use coffer_metadata_core::MemoryTables;
 use coffer_model::id::InodeId;
+use parking_lot::Mutex;
 
 use super::fixture::{Actor, Fixture};
 use super::gateway::{Call, Gateway, Hook, Server};
@@ -86,9 +87,9 @@ impl Fixture {
         let skipped =
             session.skipped().into_iter().max_by_key(ClientError::is_verification_failure);
         let output = skipped.map_or(output, Err);
-        *gateway.server.lock().unwrap() = Server::Stopped;
+        *gateway.server.lock() = Server::Stopped;
 
-        let log = take(&mut *gateway.log.lock().unwrap());
+        let log = take(&mut *gateway.log.lock());
         let mut keys = None;
         let read = |it| keys.get_or_insert_with(|| self.keys.clone()).read(it);
         let writes: Vec<_> = log.submitted.iter().map(read).collect();
@@ -111,14 +112,14 @@ impl Fixture {
         let transcript = Arc::new(Mutex::new(Transcript::new()));
         let recorded = transcript.clone();
         let hook: Hook = Box::new(move |call, response| {
-            let mut recorded = recorded.lock().unwrap();
+            let mut recorded = recorded.lock();
             let earlier = recorded.iter().position(|(it, ..)| it == call);
             let count = earlier.map_or(0, |at| recorded.remove(at).2);
             recorded.push((call.clone(), response(), count + 1));
             None
         });
         let run = self.run(from, operation, actor, hook).await;
-        (run, take(&mut transcript.lock().unwrap()))
+        (run, take(&mut transcript.lock()))
     }
 }
 

@@ -5,6 +5,7 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 
 use coffer_model::object::Kind;
+use fastrand::Rng;
 use unicode_normalization::UnicodeNormalization;
 
 use super::disks::{degrade, set_time};
@@ -35,16 +36,6 @@ const DISKS: [DiskProfile; 4] = [
     DiskProfile { time_unit_ns: 1_000_000_000, ..DiskProfile::POSIX },
 ];
 
-struct Random(blake3::OutputReader);
-
-impl Random {
-    fn below(&mut self, bound: u8) -> u8 {
-        let mut byte = [0];
-        self.0.fill(&mut byte);
-        byte[0] % bound
-    }
-}
-
 /// A file or symbolic link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct File {
@@ -62,17 +53,17 @@ fn nfc(text: &str) -> String {
 }
 
 /// Creates a tree that the disk could hold.
-fn plant_random(dir: &Path, random: &mut Random, disk: DiskProfile, depth: u8) {
+fn plant_random(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
     fs::create_dir(dir).unwrap();
     let mut taken = BTreeSet::new();
     for name in NAMES {
         let folded = nfc(&String::from_utf8_lossy(name)).to_lowercase();
         let rarity = if str::from_utf8(name).is_ok() { 3 } else { 12 };
-        if random.below(rarity) > 0 || disk.folds_case && !taken.insert(folded) {
+        if random.u8(..rarity) > 0 || disk.folds_case && !taken.insert(folded) {
             continue;
         }
-        let (at, variant) = (dir.join(OsStr::from_bytes(name)), random.below(3));
-        match random.below(8) {
+        let (at, variant) = (dir.join(OsStr::from_bytes(name)), random.u8(..3));
+        match random.u8(..8) {
             kind if depth < 2 && (kind < 2 || name == b"sub") => {
                 plant_random(&at, random, disk, depth + 1)
             }
@@ -82,11 +73,11 @@ fn plant_random(dir: &Path, random: &mut Random, disk: DiskProfile, depth: u8) {
                 fs::write(&at, [variant]).unwrap();
                 fs::set_permissions(
                     &at,
-                    fs::Permissions::from_mode(0o640 + u32::from(random.below(2))),
+                    fs::Permissions::from_mode(0o640 + u32::from(random.u8(..2))),
                 )
                 .unwrap();
                 let seconds = 1_750_000_000 + i64::from(variant) * 4;
-                set_time(&at, seconds * 1_000_000_000 + i64::from(random.below(3)) * 700_000_001);
+                set_time(&at, seconds * 1_000_000_000 + i64::from(random.u8(..3)) * 700_000_001);
             }
         }
     }
@@ -144,10 +135,10 @@ fn is_excluded(patterns: &[&str], path: &str) -> bool {
 
 /// Returns whether the sync deleted something without a failure.
 async fn check(world: &World, seed: u64) -> bool {
-    let mut random = Random(blake3::Hasher::new().update(&seed.to_le_bytes()).finalize_xof());
-    let (disk, is_upload) = (DISKS[usize::from(random.below(4))], random.below(2) == 0);
-    let patterns: Vec<_> = PATTERNS.into_iter().filter(|_| random.below(3) == 0).collect();
-    let options = SyncOptions { delete: random.below(4) > 0, ..mirror_without(&patterns) };
+    let mut random = Rng::with_seed(seed);
+    let (disk, is_upload) = (DISKS[usize::from(random.u8(..4))], random.u8(..2) == 0);
+    let patterns: Vec<_> = PATTERNS.into_iter().filter(|_| random.u8(..3) == 0).collect();
+    let options = SyncOptions { delete: random.u8(..4) > 0, ..mirror_without(&patterns) };
     let (session, top) = (&world.session, format!("/ada/{seed}"));
     let [local, origin] =
         ["local", "origin"].map(|name| world.dir.path().join(format!("{name}-{seed}")));

@@ -19,7 +19,7 @@ fn meanwhile(
 
 impl Meanwhile {
     fn run(&self, at: Option<&str>) {
-        if let Some(change) = self.1.lock().unwrap().take_if(|_| self.0 == at) {
+        if let Some(change) = self.1.lock().take_if(|_| self.0 == at) {
             block_in_place(|| Handle::current().block_on(change));
         }
     }

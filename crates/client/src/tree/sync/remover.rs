@@ -3,9 +3,10 @@
 
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use coffer_model::name::{FileName, RemotePath};
+use parking_lot::Mutex;
 
 use crate::file::upload::blocking;
 use crate::local::dir::LocalDir;
@@ -113,7 +114,7 @@ impl Remover {
         self.expect_unchanged(removal, item).await?;
 
         let (finder, below) = (Arc::clone(&self.finder), removal.path.clone());
-        let follow = move || finder.lock().unwrap_or_else(PoisonError::into_inner).follow(&below);
+        let follow = move || finder.lock().follow(&below);
         let source = blocking(follow).await?.kind();
         if source.is_some_and(|kind| staged.is_none() || kind == removal.kind) {
             let what = self.root.path().join(&removal.path).display().to_string();

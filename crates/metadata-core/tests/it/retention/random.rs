@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 
 use coffer_metadata_core::query::Want;
 use coffer_metadata_core::state::{CORE_VERSION_MAX, InodeState, load};
-use coffer_model::hash::Hash;
 use coffer_model::id::NameTag;
 use coffer_model::object::{EntryState, LeafHash};
 use coffer_model::time::LogTime;
@@ -20,12 +19,11 @@ const RETENTION: u64 = 1500;
 /// Each path's version and attributes.
 type Tree = BTreeMap<Vec<NameTag>, (Option<LeafHash>, LeafHash)>;
 
-struct Random(Hash);
+struct Random(fastrand::Rng);
 
 impl Random {
     fn below(&mut self, bound: u64) -> u64 {
-        self.0 = Hash::of("test", self.0.as_bytes());
-        u64::from_le_bytes(*self.0.as_bytes().first_chunk().unwrap()) % bound
+        self.0.u64(..bound)
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -134,7 +132,7 @@ fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
     for seed in 0..SEEDS {
         let version = if seed % 4 < 2 { 9 } else { CORE_VERSION_MAX };
         let (mut world, mut random) =
-            (World::of_version(version), Random(Hash::of("test", &seed.to_le_bytes())));
+            (World::of_version(version), Random(fastrand::Rng::with_seed(seed)));
         world.cluster.give(Decision::Retention { ms: RETENTION });
         world.cluster.give(Decision::PurgeHold { ms: 700 });
         world.set_rule(world.home, RULE);

@@ -4,10 +4,11 @@ use std::collections::HashMap;
 use std::future::Future;
 use std::io;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls::server::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -38,7 +39,7 @@ impl Addresses {
     /// Counts a connection, unless there are `max` already.
     pub(super) fn enter(self: &Arc<Self>, from: IpAddr, max: usize) -> Option<AddressSeat> {
         let from = network_of(from);
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let count = counts.entry(from).or_default();
         // An entry that was just made has room: a bound of none would let nobody in.
         if *count >= max.max(1) {
@@ -57,7 +58,7 @@ pub(super) struct AddressSeat {
 
 impl Drop for AddressSeat {
     fn drop(&mut self) {
-        let mut counts = self.addresses.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.addresses.0.lock();
         if let Some(count) = counts.get_mut(&self.from) {
             *count -= 1;
             if *count == 0 {

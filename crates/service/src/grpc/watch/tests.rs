@@ -7,7 +7,7 @@ use serde_json::Value;
 use tower::{ServiceExt, service_fn};
 
 use super::*;
-use crate::grpc::status::status;
+use crate::grpc::status::{Reason, status};
 use crate::observe::audit::Objects;
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
@@ -57,7 +57,7 @@ async fn watched<F: Future<Output = ()>>(
             }
             "/a.B/Bad" => {
                 note.acts(vec![act(Decision::Allowed, None)]);
-                status(Code::PermissionDenied, "NOT_YOURS", "no", &[]).into_http()
+                status(Code::PermissionDenied, Reason::NotYours, "no", &[]).into_http()
             }
             _ => Response::new(Body::empty()),
         };

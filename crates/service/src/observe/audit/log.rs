@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use prometheus::{IntCounter, IntCounterVec};
 use tokio::sync::oneshot;
@@ -125,9 +125,8 @@ impl AuditLog {
 impl Event {
     /// Something that happened in a process by itself, and not in a call.
     pub fn of_process(role: &'static str, action: &str) -> Self {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Self {
-            time_ms: u64::try_from(now.as_millis()).unwrap_or(u64::MAX),
+            time_ms: crate::clock::now_ms(),
             role,
             method: None,
             from: None,

@@ -2,10 +2,11 @@
 //! further ones are lost, and the next line says how many.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use borsh::{BorshDeserialize, BorshSerialize};
+use parking_lot::{Mutex, MutexGuard};
 use prometheus::{Gauge, IntCounter};
 use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, timeout};
@@ -93,7 +94,7 @@ impl Outbox {
 
     fn queue(&self, series: Series) -> MutexGuard<'_, Queue> {
         let queue = &self.0.queues[usize::from(series == Series::Changes)];
-        queue.lock().unwrap_or_else(PoisonError::into_inner)
+        queue.lock()
     }
 
     /// Adds a line. `lost` makes one that says how many are missing before it.
@@ -226,7 +227,7 @@ impl Outbox {
     }
 
     fn compare_clocks(&self, theirs_ms: u64, took: Duration) {
-        let own = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let own = crate::clock::since_epoch();
         let theirs = Duration::from_millis(theirs_ms) + took / 2;
         self.0.clock_offset.set(own.as_secs_f64() - theirs.as_secs_f64());
     }
@@ -280,14 +281,14 @@ mod tests {
         let (attempts, firsts) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
         let send = |batches: Vec<Batch>| {
             let attempt = attempts.fetch_add(1, Ordering::Relaxed);
-            firsts.lock().unwrap().extend(batches.iter().map(|batch| batch.first));
+            firsts.lock().extend(batches.iter().map(|batch| batch.first));
             if attempt == 3 {
                 stop.cancel();
             }
             std::future::ready(if attempt < 2 { Err(()) } else { Ok(0) })
         };
         outbox.deliver_every(Duration::from_millis(1), stop.clone(), send).await;
-        assert_eq!(*firsts.lock().unwrap(), [1, 1, 1]);
+        assert_eq!(*firsts.lock(), [1, 1, 1]);
         assert_eq!(outbox.bytes(), 0);
     }
 }

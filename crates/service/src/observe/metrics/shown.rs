@@ -1,8 +1,9 @@
 //! Metrics that are looked up when somebody asks, not kept up to date all the time.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{CounterVec, GaugeVec, Opts};
@@ -69,7 +70,7 @@ impl Collector for Shown {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = self.turn.lock();
         match &self.family {
             Family::Gauges(gauges) => {
                 gauges.reset();
@@ -118,7 +119,7 @@ impl Limits {
         name: &'static str,
         usage: impl Fn() -> (usize, usize) + Send + Sync + 'static,
     ) {
-        let mut all = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.all.lock();
         all.push((name, Box::new(usage)));
     }
 }
@@ -140,7 +141,7 @@ impl Collector for Limits {
     }
 
     fn collect(&self) -> Vec<MetricFamily> {
-        for (name, usage) in &*self.all.lock().unwrap_or_else(PoisonError::into_inner) {
+        for (name, usage) in &*self.all.lock() {
             let (used, max) = usage();
             self.max.with_label_values(&[*name]).set(as_f64(max));
             self.used.with_label_values(&[*name]).set(as_f64(used));

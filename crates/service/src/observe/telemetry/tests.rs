@@ -32,7 +32,7 @@ use tracing::subscriber::DefaultGuard;
 
 use super::*;
 use crate::grpc::channel::Channel;
-use crate::grpc::status::status;
+use crate::grpc::status::{Reason, status};
 use crate::grpc::watch::{Watch, WatchOptions};
 use crate::observe::metrics::Metrics;
 use crate::process::shutdown::Shutdown;
@@ -77,7 +77,7 @@ impl TraceService for Collector {
     ) -> Result<tonic::Response<ExportTraceServiceResponse>, Status> {
         let parent = request.metadata().get("traceparent");
         let parent = parent.map(|parent| parent.to_str().unwrap().to_owned());
-        let mut collected = self.0.lock().unwrap();
+        let mut collected = self.0.lock();
         collected.parents.push(parent);
         collected.spans.push(request.into_inner());
         Ok(tonic::Response::new(Default::default()))
@@ -90,7 +90,7 @@ impl LogsService for Collector {
         &self,
         request: tonic::Request<ExportLogsServiceRequest>,
     ) -> Result<tonic::Response<ExportLogsServiceResponse>, Status> {
-        self.0.lock().unwrap().lines.push(request.into_inner());
+        self.0.lock().lines.push(request.into_inner());
         Ok(tonic::Response::new(Default::default()))
     }
 }
@@ -119,7 +119,8 @@ async fn handle_calls() -> Arc<Metrics> {
         let answer = match request.uri().path() {
             "/a.B/Good" | "/a.B/Often" => Response::new(Body::empty()),
             "/a.B/Bad" => {
-                status(Code::Internal, "BROKEN", CANARY, &[("name", CANARY.to_owned())]).into_http()
+                status(Code::Internal, Reason::DiskFailed, CANARY, &[("name", CANARY.to_owned())])
+                    .into_http()
             }
             _ => Status::unimplemented(CANARY).into_http(),
         };
@@ -127,7 +128,7 @@ async fn handle_calls() -> Arc<Metrics> {
     });
     let watch = Watch::start(WatchOptions {
         methods: methods.into(),
-        reasons: &["BROKEN"],
+        reasons: &["DISK_FAILED"],
         quiet: &["/a.B/Often"],
         ..WatchOptions::new("worker")
     })
@@ -173,7 +174,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     let metrics = handle_calls().await;
     export.stop().await;
 
-    let collected = collector.0.lock().unwrap();
+    let collected = collector.0.lock();
     let mut bytes: Vec<u8> = Vec::new();
     collected.spans.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
     collected.lines.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
@@ -261,11 +262,11 @@ async fn a_call_made_while_another_is_handled_belongs_to_it() {
     call(channel).await;
     export.stop().await;
 
-    let collected = collector.0.lock().unwrap();
+    let collected = collector.0.lock();
     assert_eq!(collected.parents, [None]);
     let span = &collected.spans[0].resource_spans[0].scope_spans[0].spans[0];
     let own = Some(format!("00-{TRACE_ID}-{}-01", hex::encode(&span.span_id)));
-    assert_eq!(called.0.lock().unwrap().parents, [own.clone(), own, None]);
+    assert_eq!(called.0.lock().parents, [own.clone(), own, None]);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //! what it saw; what gets no answer it sends again, as it was, to any member.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_history::Numbers;
@@ -27,6 +27,7 @@ use coffer_proto::v1 as pb;
 use coffer_service::grpc::channel::Channel;
 use coffer_service::grpc::status::is_retryable;
 use coffer_simulation::{Host, Line, Net};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
@@ -62,15 +63,15 @@ impl Roster {
     }
 
     pub(super) fn members(&self) -> Vec<usize> {
-        self.0.lock().unwrap().clone()
+        self.0.lock().clone()
     }
 
     pub(super) fn change(&self, change: impl FnOnce(&mut Vec<usize>)) {
-        change(&mut self.0.lock().unwrap());
+        change(&mut self.0.lock());
     }
 
     pub(super) fn any(&self, numbers: &mut Numbers) -> usize {
-        let members = self.0.lock().unwrap();
+        let members = self.0.lock();
         members[usize::try_from(numbers.below(members.len() as u64)).unwrap()]
     }
 }

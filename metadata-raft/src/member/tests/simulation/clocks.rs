@@ -2,9 +2,10 @@
 //! a run, the stray one, has a clock that may be hours wrong; those of the others are nearly right.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 
 use coffer_history::Numbers;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::BEGIN_UNIX_MS;
@@ -52,10 +53,6 @@ impl Clocks {
         Arc::new(Self { began, stray, clocks: Mutex::new(clocks), set: Mutex::default() })
     }
 
-    fn clocks(&self) -> MutexGuard<'_, [Clock; HOSTS]> {
-        self.clocks.lock().unwrap()
-    }
-
     fn passed_ms(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_millis()).unwrap()
     }
@@ -66,25 +63,25 @@ impl Clocks {
     }
 
     fn unix_ms(&self, member: usize) -> u64 {
-        self.clocks()[member].unix_ms(self.passed_ms())
+        self.clocks.lock()[member].unix_ms(self.passed_ms())
     }
 
     /// Sets the stray clock forward or back.
     pub(super) fn set_stray(&self, by_ms: i64) {
-        self.clocks()[self.stray].offset_ms += by_ms;
-        self.set.lock().unwrap().insert(self.passed_ms());
+        self.clocks.lock()[self.stray].offset_ms += by_ms;
+        self.set.lock().insert(self.passed_ms());
     }
 
     /// Whether the stray clock was ever set: callers may be refused by it until it is noticed.
     pub(super) fn was_set(&self) -> bool {
-        !self.set.lock().unwrap().is_empty()
+        !self.set.lock().is_empty()
     }
 
     /// The latest time that log time may have come to: what the latest of the clocks says that are nearly
     /// right. They never go back, so this was the latest at all times before.
     pub(super) fn latest_of_majority_ms(&self) -> u64 {
         let passed = self.passed_ms();
-        let clocks = self.clocks().into_iter().enumerate();
+        let clocks = self.clocks.lock().into_iter().enumerate();
         let right = clocks.filter(|(member, _)| *member != self.stray);
         right.map(|(_, clock)| clock.unix_ms(passed)).max().unwrap_or(0)
     }

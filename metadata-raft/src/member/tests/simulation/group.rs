@@ -307,7 +307,7 @@ impl Group {
     /// From now on what a member writes fails, or does so no more.
     pub(super) fn fail_writes(&self, number: usize, how: Option<WriteFault>) {
         if let Some(running) = &self.members[number].running {
-            *running.store.fault.lock().unwrap() = how;
+            *running.store.fault.lock() = how;
         }
     }
 

@@ -1,14 +1,15 @@
 //! One run: a group, clients, faults, calm, and the verdict.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use coffer_history::Numbers;
 use coffer_metadata_core::query;
 use coffer_model::hash::Hash;
 use coffer_simulation::{Met, Net, seeded_runtime};
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::administrator::Office;
@@ -190,7 +191,7 @@ pub(super) fn play(files: &Files, script: &Script) -> Verdict {
         };
         let run_max = if flaw.is_some() { FLAWED_RUN_MAX } else { script.length.time_max };
         let ended = timeout(run_max, run.go(files, &mut numbers, script)).await;
-        let mut wrong = std::mem::take(&mut *simulation.wrong.lock().unwrap());
+        let mut wrong = std::mem::take(&mut *simulation.wrong.lock());
         match ended {
             Ok(Ok(())) => {}
             Ok(Err(text)) => wrong.push(text),

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use coffer_chaos::Cluster;
@@ -24,6 +24,7 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
 use opentelemetry_proto::tonic::collector::trace::v1::{
     ExportTraceServiceRequest, ExportTraceServiceResponse,
 };
+use parking_lot::Mutex;
 use prost::Message;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::metadata::MetadataValue;
@@ -50,7 +51,7 @@ impl Collector {
     }
 
     fn keep(&self, message: &impl Message) {
-        self.0.lock().unwrap().extend(message.encode_to_vec());
+        self.0.lock().extend(message.encode_to_vec());
     }
 }
 
@@ -530,7 +531,7 @@ fn secrets_are_nowhere_in_any_server() {
     let status = cluster.coffer("bobby", &["status", "--json"]).unwrap();
     places.push(("the cluster's status".to_owned(), status.into_bytes()));
     cluster.stop().unwrap();
-    let exported = std::mem::take(&mut *collector.0.lock().unwrap());
+    let exported = std::mem::take(&mut *collector.0.lock());
     assert!(exported.len() > 10_000, "the collector got {} bytes", exported.len());
     places.push(("what was exported".to_owned(), exported));
 

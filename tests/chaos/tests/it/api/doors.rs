@@ -7,11 +7,12 @@ use coffer_crypto::sign::SessionKey;
 use coffer_model::id::ClusterId;
 use coffer_proto::v1 as pb;
 use coffer_proto::v1::files_service_client::FilesServiceClient;
+use coffer_service::clock::now_ms;
 use coffer_service::grpc::channel::Channel;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Code, Request, Status};
 
-use crate::api::encrypted::{channel, cluster_id, now_ms, proof, with_proof};
+use crate::api::encrypted::{channel, cluster_id, proof, with_proof};
 use crate::api::files::{register, with_token};
 
 /// Who is answered at a gateway.

@@ -1,7 +1,6 @@
 //! The sealed API of a real cluster, spoken by hand: what the gateway and the other processes refuse.
 
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use coffer_chaos::Cluster;
@@ -15,6 +14,7 @@ use coffer_proto::v1::chunk_service_client::ChunkServiceClient;
 use coffer_proto::v1::cluster_service_client::ClusterServiceClient;
 use coffer_proto::v1::directory_service_client::DirectoryServiceClient;
 use coffer_proto::{CHUNKS_PER_CALL, MESSAGE_BYTES_MAX, RENEWALS_PER_CALL, v1 as pb};
+use coffer_service::clock::now_ms;
 use coffer_service::grpc::channel::{Channel, ChannelOptions, connect_lazy};
 use coffer_service::grpc::status::reason_of;
 use coffer_service::tls::client_config_without_certificate;
@@ -32,11 +32,6 @@ pub(crate) fn channel_to(ca: &std::path::Path, address: &str, name: &str) -> Cha
     let ca = CertificateDer::from_pem_slice(&ca).unwrap();
     let tls = Arc::new(client_config_without_certificate(&[ca]).unwrap());
     connect_lazy(address, name, tls, &ChannelOptions::standard()).unwrap()
-}
-
-pub(crate) fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(now.as_millis()).unwrap()
 }
 
 pub(crate) fn with_proof<M>(message: M, proof: &[u8]) -> Request<M> {

@@ -1,20 +1,14 @@
 //! Clocks that are an hour off.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use coffer_chaos::faults::{Machine, Settings};
 use coffer_chaos::{Build, Cluster};
+use coffer_service::clock::now_ms;
 
 use crate::faults::crashes::{check_all, lead, progress, with_writers};
 
 const HOUR_MS: i64 = 3_600_000;
 /// Log time follows the clocks of machines that may be busy.
 const NEARLY_MS: u64 = 60_000;
-
-fn now_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-    u64::try_from(since.as_millis()).unwrap()
-}
 
 /// Goal: whoever's clock is an hour off is told that it is the clock, by how much, and what to do; nothing
 /// happens. Method: reading and writing with an open session, and a login, on a machine an hour ahead and

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use coffer_chaos::networks::Networks;
@@ -20,6 +20,7 @@ use coffer_service::tls::peer_certificate::{PEER_SERVER_NAME, peer_certificate_i
 use coffer_service::tls::{
     ClientAuth, LiveTls, client_config_without_certificate, read_certificates,
 };
+use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -161,7 +162,7 @@ impl ChunkService for Collector {
         request: Request<pb::GetChunksRequest>,
     ) -> Result<Response<pb::GetChunksResponse>, Status> {
         let proof = request.metadata().get_bin(PROOF_HEADER).unwrap().to_bytes().unwrap().to_vec();
-        *self.0.lock().unwrap() = Some((proof, request.into_inner()));
+        *self.0.lock() = Some((proof, request.into_inner()));
         Err(Status::permission_denied("no"))
     }
 
@@ -223,7 +224,7 @@ fn a_proof_for_one_machine_is_good_for_no_other() {
             wait_for("a request to the trap", || {
                 runtime.block_on(carol.heartbeat(beat.clone()))?;
                 cluster.coffer("bob", &get).expect("a trap costs one chunk");
-                Ok(collector.0.lock().unwrap().take())
+                Ok(collector.0.lock().take())
             })
         })
         .unwrap();

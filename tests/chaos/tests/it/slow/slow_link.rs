@@ -2,11 +2,12 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 use coffer_chaos::{Cluster, noise};
+use parking_lot::Mutex;
 
 const TIME_PER_BYTE: Duration = Duration::from_nanos(31_250);
 const DELAY: Duration = Duration::from_millis(300);
@@ -24,7 +25,7 @@ fn carry(mut from: TcpStream, mut to: TcpStream, direction: Direction) {
         let mut packet = [0; 1400];
         while let Ok(length @ 1..) = from.read(&mut packet) {
             let sent = {
-                let mut free = direction.lock().unwrap();
+                let mut free = direction.lock();
                 *free = Instant::now().max(*free) + TIME_PER_BYTE * length as u32;
                 *free
             };

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use coffer_client::{
@@ -12,7 +12,8 @@ use coffer_model::descriptor::SignedDescriptor;
 use coffer_model::encoding::decode;
 use coffer_model::id::ClusterId;
 use coffer_model::text::one_line;
-use coffer_proto::v1::{GetDescriptorRequest, GetStatusResponse};
+use coffer_proto::v1::{GetDescriptorRequest, GetStatusRequest, GetStatusResponse};
+use coffer_service::clock::now_ms;
 use coffer_service::grpc::channel::host_of;
 use coffer_service::grpc::probe::shown_certificate;
 use coffer_service::tls::read_certificates;
@@ -249,7 +250,7 @@ async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told,
             return (server, None);
         }
     };
-    let answer = gateway.get_descriptor(GetDescriptorRequest { known_number }).await;
+    let answer = gateway.get_descriptor(None, GetDescriptorRequest { known_number }).await;
     let answered = match answer {
         Err(status) => Err(one_line(status.message()).into_owned()),
         Ok(answer) if is_of(&answer.descriptor, cluster) => Ok(answer.version),
@@ -275,7 +276,7 @@ fn is_of(descriptor: &[u8], cluster: ClusterId) -> bool {
 async fn status_of(gateway: &GatewayTransport) -> Result<Told, String> {
     let began = Instant::now();
     loop {
-        let status = gateway.get_status().await;
+        let status = gateway.get_status(None, GetStatusRequest {}).await;
         let status = status.map_err(|status| one_line(status.message()).into_owned())?;
         if health::unheard(&status).is_empty() || began.elapsed() > HEARD_WITHIN {
             return Ok((status, now_ms()));
@@ -301,11 +302,6 @@ fn unreadable(folder: &Path) -> Option<String> {
         }
     }
     None
-}
-
-fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
 }
 
 async fn within<T>(

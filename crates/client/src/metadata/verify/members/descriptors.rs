@@ -1,12 +1,13 @@
 //! The chain of descriptors that a session has followed.
 
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use coffer_model::descriptor::{Descriptor, Followed, SignedDescriptor, StorageNode};
 use coffer_model::id::{ClusterId, MemberId};
 use coffer_model::recovery::Recovery;
 use coffer_model::signing::PublicKey;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::time::Instant;
 
 use crate::transport::pinning::Pinned;
@@ -49,7 +50,7 @@ impl Descriptors {
     /// The latest descriptor with the storage nodes that have just left it, whose receipts are still valid.
     pub(crate) fn for_receipts(&self) -> Arc<Descriptor> {
         let mut descriptor = self.get();
-        let mut leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut leaving = self.leaving.lock();
         leaving.retain(|(_, since)| since.elapsed() < LEAVING_FOR);
         for (node, _) in leaving.iter() {
             Arc::make_mut(&mut descriptor).nodes.push(node.clone());
@@ -58,16 +59,12 @@ impl Descriptors {
     }
 
     pub(crate) fn recoveries(&self) -> Vec<(u64, Recovery)> {
-        self.recoveries.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.recoveries.read().clone()
     }
 
     /// The number of the latest recovery descriptor; 0 if there is none.
     pub(super) fn timeline(&self) -> u64 {
-        self.recoveries
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .last()
-            .map_or(0, |(timeline, _)| *timeline)
+        self.recoveries.read().last().map_or(0, |(timeline, _)| *timeline)
     }
 
     pub(crate) fn chain(&self) -> (SignedDescriptor, Vec<Vec<u8>>) {
@@ -101,19 +98,16 @@ impl Descriptors {
 
     /// Takes a verified descriptor, if it is later. Following a chain skips the descriptors that it repeats.
     pub(crate) fn learn(&self, latest: Descriptor, signed: Vec<Vec<u8>>) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         if latest.number > known.0.number {
             let removed = known.0.nodes.iter().filter(|node| latest.node_key(node.id).is_none());
-            let mut leaving = self.leaving.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut leaving = self.leaving.lock();
             leaving.extend(removed.map(|node| (node.clone(), Instant::now())));
             if latest.nonce != known.0.nonce {
                 let mut followed = Followed::new(Descriptor::clone(&known.0));
                 // The caller has verified them.
                 let _ = followed.follow(&self.cluster, &signed);
-                self.recoveries
-                    .write()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .extend(followed.recoveries);
+                self.recoveries.write().extend(followed.recoveries);
             }
             known.0 = Arc::new(latest);
             known.1.extend(signed);
@@ -121,6 +115,6 @@ impl Descriptors {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, (Arc<Descriptor>, Vec<Vec<u8>>)> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner)
+        self.known.read()
     }
 }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use coffer_crypto::random::random_bytes;
@@ -11,6 +10,7 @@ use coffer_model::answer::SignedStatement;
 use coffer_model::check::{Claim, Subject, WRITES_PER_CHECK};
 use coffer_model::id::MemberId;
 use coffer_model::session::CertificateHash;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::local::known_log::{ClaimId, KnownLog, id_of};
@@ -267,7 +267,7 @@ impl Ledger {
 
 /// Merges the ledger with its file, and with `write` saves it. The ledger is not locked while the disk is used.
 pub(super) fn sync_file(ledger: &Mutex<Ledger>, write: bool) -> Result<(), ClientError> {
-    let lock = || ledger.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || ledger.lock();
     let path = {
         let mut ledger = lock();
         ledger.store_latest();

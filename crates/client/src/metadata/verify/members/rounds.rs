@@ -133,7 +133,7 @@ pub(crate) fn check_in_background(connection: &Arc<Connection>) -> AbortOnDropHa
                 let rule = if is_log { "rolled_back" } else { "forged" }.to_owned();
                 let report = pb::ReportFindingRequest { rule, ..Default::default() };
                 Warning::Contradicted(error).raise();
-                let sent = connection.transport.report_finding(&login.credentials, report);
+                let sent = connection.transport.report_finding(Some(&login.credentials), report);
                 // Reporting is best effort.
                 let _ = timeout(CHECK_TIMEOUT, sent).await;
             }

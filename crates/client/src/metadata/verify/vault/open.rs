@@ -1,6 +1,6 @@
 //! Binding a vault in an answer to its place in the tree, and opening its keys.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, open_root_key};
 use coffer_crypto::keys::ChildSecret;
@@ -99,7 +99,7 @@ impl Connection {
 
     /// The homes of the user's groups, as last listed.
     pub(crate) fn group_homes(&self) -> Vec<Arc<Vault>> {
-        self.groups.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.groups.lock().values().cloned().collect()
     }
 
     /// Notes that the cluster sees no expiry on this vault's list since its key was rotated.
@@ -285,7 +285,7 @@ impl Connection {
         }
         let group = PrincipalId::try_from(&vault.group[..])
             .map_err(|_| ClientError::tampered("the id of a group of another length"))?;
-        let groups = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = self.groups.lock();
         let home = groups.get(&group).filter(|home| home.key(vault.group_epoch).is_some());
         // The user has joined it, or it got another key, since the groups were asked for.
         let home = home.ok_or_else(|| ClientError::Conflict { what: "a group".to_owned() })?;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use anyhow::{Context, Result, ensure};
 use coffer_chaos::noise;
@@ -12,6 +12,7 @@ use coffer_service::tls::process_id::ProcessId;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::api::rbac::v1::{Role, RoleBinding};
+use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use serde_json::{Value, json};
@@ -46,12 +47,8 @@ impl Api {
         Ok(Arc::new(Self { authority: OneBoxCa::ephemeral()?, kept: Mutex::default() }))
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn apply(&self, rendered: &Rendered) {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         kept.roles = rendered.roles.clone();
         kept.bindings = rendered.bindings.clone();
     }
@@ -62,7 +59,7 @@ impl Api {
 
     /// A token for a service account.
     pub(crate) fn token(&self, account: &str) -> String {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let bytes = noise(kept.tokens.len() as u64 + 1, 32);
         let token: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         kept.tokens.insert(token.clone(), account.to_owned());
@@ -70,12 +67,12 @@ impl Api {
     }
 
     pub(crate) fn secret(&self, name: &str) -> Option<BTreeMap<String, ByteString>> {
-        self.kept().secrets.get(name).map(|secret| secret.data.clone().unwrap_or_default())
+        self.kept.lock().secrets.get(name).map(|secret| secret.data.clone().unwrap_or_default())
     }
 
     /// Takes a Secret away, or puts it back.
     pub(crate) fn swap_secret(&self, name: &str, with: Option<Secret>) -> Option<Secret> {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let had = kept.secrets.remove(name);
         kept.secrets.extend(with.map(|secret| (name.to_owned(), secret)));
         had
@@ -83,7 +80,7 @@ impl Api {
 
     /// Has other objects of a kind in the namespace from now on.
     pub(crate) fn list(&self, resource: &'static str, objects: Vec<Value>) {
-        self.kept().listed.insert(resource, objects);
+        self.kept.lock().listed.insert(resource, objects);
     }
 
     /// Answers at this address until the runtime ends.
@@ -146,7 +143,7 @@ impl Api {
     }
 
     fn answer(&self, method: &str, path: &str, token: &str, body: &[u8]) -> Result<(u16, Value)> {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let Some(account) = kept.tokens.get(token) else { return Ok(refusal(401, "Unauthorized")) };
         let all = format!("/api/v1/namespaces/{NAMESPACE}/secrets");
         if let Some((_, resource)) = path.split_once(&format!("/namespaces/{NAMESPACE}/"))

@@ -9,13 +9,14 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 use coffer_chaos::{coffer_binary, wait_for};
 use coffer_service::process::health::{ALIVE, READY};
+use parking_lot::{Mutex, MutexGuard};
 use rustix::fs::{Gid, Uid};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinHandle;
@@ -830,7 +831,7 @@ impl Asker<'_> {
 }
 
 fn lock(health: &Mutex<Health>) -> MutexGuard<'_, Health> {
-    health.lock().unwrap_or_else(PoisonError::into_inner)
+    health.lock()
 }
 
 /// Asks once, over a connection of its own.

@@ -1,13 +1,14 @@
 //! What the clients share: what they did and saw, and what they are asked for in every step.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use coffer_client::ClientError;
 use coffer_history::Numbers;
 use coffer_history::entries::{Act, Event};
+use parking_lot::{Mutex, MutexGuard};
 use tonic::Status;
 
 use super::content::{Laid, Size, content};
@@ -126,7 +127,7 @@ struct Errands {
 }
 
 fn locked<T>(it: &Mutex<T>) -> MutexGuard<'_, T> {
-    it.lock().unwrap_or_else(PoisonError::into_inner)
+    it.lock()
 }
 
 impl Ledger {
