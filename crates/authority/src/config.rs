@@ -1,4 +1,4 @@
-//! The configuration of the authority, and of a process that applies there.
+//! Configuration of the authority and of the servers that enrol with it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -12,10 +12,9 @@ use crate::names::NamesOf;
 
 pub(crate) const TLS_DIR: &str = "tls";
 const DAY_MS: u64 = 86_400_000;
-/// As `coffer join policy` has it.
+/// Valid range of `replace_after`; matches the CLI's range for the replacement policy.
 const SILENT_MS: std::ops::RangeInclusive<u64> = 5_000..=30 * DAY_MS;
 
-/// The configuration of the authority.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `listen`: Accepts enrolment requests.
@@ -69,7 +68,7 @@ pub struct Admit {
     pub weight: u32,
 }
 
-/// The configuration of a process that applies.
+/// Configuration of a server that enrols with the authority.
 #[derive(Clone, Debug)]
 pub struct EnrolConfig {
     /// `authority`: The authority's address.
@@ -90,12 +89,12 @@ pub struct EnrolConfig {
     pub weight: u32,
 }
 
-/// Reads the configuration of the authority from a file and the environment.
+/// Reads the authority's configuration from a file and the environment.
 pub fn read_config(file: Option<&Path>) -> Result<Config, ConfigError> {
     read(file, "COFFER_AUTHORITY", Config::read)
 }
 
-/// Reads the configuration of a process that applies from a file and the environment.
+/// Reads the enrolment configuration from a file and the environment.
 pub fn read_enrol_config(file: &Path) -> Result<EnrolConfig, ConfigError> {
     read(Some(file), "COFFER_ENROL", EnrolConfig::read)
 }
@@ -212,7 +211,7 @@ nodes = ["n-0:7422", "n-1:7422"]
         assert_eq!(config.replace_after, Some(Duration::from_secs(600)));
     }
 
-    /// Goal: the compose file adds names without another configuration file.
+    /// Lets the compose file add host names without a second configuration file.
     #[test]
     fn names_come_from_the_environment() {
         let variable = ("COFFER_AUTHORITY__NAMES_OF__GATEWAY", "localhost,files.example.org");
@@ -230,7 +229,7 @@ nodes = ["n-0:7422", "n-1:7422"]
             .replace("\"m-0:7421\"", "\"m-0:7421\", \"m-1:7421\"")
             .replace(", \"n-1:7422\"", "")
             + "[names_of]\nstorage = [\"*a.example\"]\n";
-        let Err(ConfigError::Faults(faults)) = parsed(&text) else { panic!("it is wrong") };
+        let Err(ConfigError::Faults(faults)) = parsed(&text) else { panic!("expected configuration errors") };
         let keys: Vec<&str> = faults.faults().iter().map(|fault| fault.key.as_str()).collect();
         for key in ["names", "replace_after", "members", "nodes", "names_of.storage"] {
             assert!(keys.iter().any(|found| found.starts_with(key)), "{key} is not among {keys:?}");

@@ -1,5 +1,4 @@
-//! How a process applies to the authority: before it serves for the first time, and again and again to renew its
-//! certificate.
+//! Enrolment client: obtains a server's certificate before it first serves, then renews it periodically.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -32,17 +31,16 @@ use tonic::Status;
 use crate::config::EnrolConfig;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// A process waits for the authority, its name and its peers for as long as it takes.
+/// Retries indefinitely while the authority, its DNS name or other initial servers are unavailable.
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(200), max: Duration::from_secs(3), attempts: u32::MAX };
-/// Certificates are renewed at least this often. That also brings changes of what is trusted, and brings an authority that has lost
-/// its volume the records of the cluster.
+/// Maximum renewal interval. A renewal also fetches changes to the trusted CAs, and returns the bootstrap records to an
+/// authority that has lost its volume.
 const RENEW_EVERY_MAX: Duration = Duration::from_secs(600);
 const RENEW_EVERY_MIN: Duration = Duration::from_secs(10);
-/// A certificate that ends sooner is not begun with.
+/// At startup, a certificate with less remaining validity is renewed first.
 const LIFE_LEFT_MIN: Duration = Duration::from_secs(60);
 
-/// Why a process cannot apply.
 #[derive(Debug, thiserror::Error)]
 pub enum EnrolError {
     #[error(transparent)]
@@ -57,11 +55,8 @@ pub enum EnrolError {
     Address(#[from] ChannelError),
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -71,22 +66,23 @@ pub enum EnrolError {
     Stopped,
     #[error("the authority rejected the request: {why} ({reason})")]
     Refused {
-        /// The stable reason.
+        /// Stable reason code.
         reason: String,
-        /// What it says.
+        /// Error message from the authority.
         why: String,
     },
 }
 
-/// What a process may begin with.
+/// The result of a successful enrolment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Enrolled {
-    /// Whether the first descriptor names it as a member: such a one forms the group, if there is none.
+    /// Whether the first descriptor lists this server as a member. Such a member initialises the Raft group if none
+    /// exists.
     pub is_founder: bool,
 }
 
-/// Gets a process on `volume` what it needs to serve: waits for the authority if it has to, and keeps the
-/// certificate fresh from then on until `shutdown`. Until it returns, `health` says that the process is alive.
+/// Obtains the certificate and bootstrap records for the server on `volume`, waiting for the authority if necessary,
+/// and renews the certificate until `shutdown`. Serves a liveness endpoint on `health` while it waits.
 pub async fn enrol(
     config: &EnrolConfig,
     applicant: Applicant,
@@ -98,11 +94,12 @@ pub async fn enrol(
     if !application.has_all() {
         let waited = alive_while(health, application.wait(shutdown)).await;
         waited.map_err(EnrolError::Health)??;
-        // From now on it says which cluster it belongs to.
+        // Rebuild the request so that it includes the cluster ID.
         application = Application::new(config, applicant, volume)?;
     }
     let is_founder = application.is_founder();
-    // Later, when the server has read the files: it must not find a new key beside the former certificate.
+    // The first renewal is delayed until the server has read the files, so that it cannot pair a new key with the
+    // previous certificate.
     shutdown.spawn("renew the certificate", application.renew(shutdown.clone()));
     Ok(Enrolled { is_founder })
 }
@@ -118,7 +115,7 @@ struct Application {
 impl Application {
     fn new(config: &EnrolConfig, applicant: Applicant, volume: &Path) -> Result<Self, EnrolError> {
         let token = JoinToken::read(&config.join_token_file)?;
-        // The volume is free again when this returns; whoever serves from it takes it then.
+        // The volume lock is released on return; the server acquires it afterwards.
         let identity = ProcessIdentity::load_or_create(volume, applicant.role(), None)?;
         let (request, key_pem) = new_request()?;
         let descriptor = kept(&config.dir.join(DESCRIPTOR_FILE))?;
@@ -158,7 +155,8 @@ impl Application {
         })
     }
 
-    /// Whether there is all it takes to serve, from an earlier start: then nobody has to be waited for.
+    /// Whether an earlier start left a valid certificate and the bootstrap records, so that the authority is not
+    /// needed.
     fn has_all(&self) -> bool {
         let lasts = self.life_left() > LIFE_LEFT_MIN;
         let certificates = read_certificates(&self.files.certificate).unwrap_or_default();
@@ -167,7 +165,7 @@ impl Application {
         lasts && is_ours && self.first().is_some() && self.config.dir.join(LAYOUT_FILE).exists()
     }
 
-    /// For how long the certificate counts yet; not at all, if the files cannot be used.
+    /// Remaining validity of the certificate; zero if the TLS files are unusable.
     fn life_left(&self) -> Duration {
         LiveTls::load(self.files.clone(), ClientAuth::Required)
             .ok()
@@ -228,9 +226,10 @@ impl Application {
         }
     }
 
-    /// Applies once: says who is still awaited, or what the authority refuses for.
+    /// Sends one enrolment request. Returns the servers that bootstrap is still waiting for, or the authority's
+    /// rejection.
     async fn attempt(&self) -> Result<Result<Vec<String>, Status>, EnrolError> {
-        // What is trusted may have changed; a new connection each time also finds a name that has moved.
+        // Reconnect on every attempt: the trusted CAs or the authority's DNS record may have changed.
         let mut trusted = read_certificates(&self.config.ca)?;
         trusted.extend(read_certificates(&self.files.ca).unwrap_or_default());
         let tls = Arc::new(client_config_without_certificate(&trusted)?);
@@ -255,7 +254,7 @@ impl Application {
         let records = [(DESCRIPTOR_FILE, &answer.descriptor), (LAYOUT_FILE, &answer.layout)];
         for (file, bytes) in records {
             let path = self.config.dir.join(file);
-            // They never change; what a volume began with is kept.
+            // Bootstrap records are immutable, so never overwrite them.
             if !path.exists() {
                 write(&path, bytes)?;
             }
@@ -308,13 +307,13 @@ impl Application {
 const DESCRIPTOR_FILE: &str = "descriptor";
 const LAYOUT_FILE: &str = "layout";
 
-/// The cluster of a first descriptor, if it is one.
+/// The cluster ID, if `descriptor` is a valid first descriptor.
 fn cluster_of(descriptor: &[u8]) -> Option<ClusterId> {
     let signed: SignedDescriptor = decode("cluster descriptor", descriptor).ok()?;
     signed.verify_first(None).ok().map(|(cluster, _)| cluster)
 }
 
-/// What an earlier start has left; nothing at the first.
+/// Reads a file; a missing file reads as empty.
 fn kept(path: &Path) -> Result<Vec<u8>, EnrolError> {
     match std::fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),

@@ -1,7 +1,8 @@
-//! The first records of the cluster: made once, when everybody who founds it is there.
+//! Cluster bootstrap: creates the first descriptor and layout once all initial servers have enrolled.
 //!
-//! The file `cluster`, written before anybody is given what is in it: the canonical encoding of the signed
-//! descriptor and the signed layout. The file `keys`: of every id that ever got a certificate the key.
+//! The file `cluster` holds the canonical encoding of the signed descriptor and the signed layout, and is written
+//! before either is handed out. The file `keys` holds the public key of every server ID that was ever issued a
+//! certificate.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,27 +23,23 @@ use coffer_service::files::{PRIVATE_FILE, write_atomically};
 
 const CLUSTER_FILE: &str = "cluster";
 const KEYS_FILE: &str = "keys";
-/// Ids whose keys are kept.
+/// Maximum number of server IDs whose keys are stored.
 const KEYS_MAX: usize = 100_000;
-/// Who has not applied for this long is not counted as there: processes that wait apply every few seconds.
+/// A server counts as present for this long after its last request. Waiting servers retry every few seconds.
 const PRESENT_FOR: Duration = Duration::from_secs(20);
 
-/// Why records cannot be made, kept or taken up.
+/// A failure to create, store or recover the bootstrap records.
 #[derive(Debug, thiserror::Error)]
 pub enum FoundingError {
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
     #[error("{} is damaged; restore it from a backup", path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
     },
     #[error("the descriptor failed verification")]
@@ -55,25 +52,22 @@ pub enum FoundingError {
     Random(#[source] getrandom::Error),
 }
 
-/// What the first records of a cluster say.
+/// The contents of a new cluster's first descriptor.
 #[derive(Clone, Debug)]
 pub struct First {
-    /// The certificate authority, DER.
+    /// The CA certificate (DER).
     pub authority: Vec<u8>,
-    /// The metadata members.
     pub members: Vec<Member>,
-    /// The storage nodes.
     pub nodes: Vec<StorageNode>,
-    /// The standing replacement policy.
+    /// Policy for replacing lost servers automatically.
     pub replacement: Option<ReplacementPolicy>,
-    /// Whether anybody may register.
+    /// Whether users may register without an invite.
     pub open_registration: bool,
 }
 
-/// The signed first records of a cluster.
+/// A cluster's signed first descriptor and layout.
 #[derive(Clone, Debug)]
 pub struct Records {
-    /// The cluster.
     pub cluster: ClusterId,
     pub(crate) first: Descriptor,
     /// The encoded signed descriptor.
@@ -128,7 +122,7 @@ impl Records {
     }
 }
 
-/// What a new cluster is to be.
+/// The configured initial servers and settings.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     pub(crate) members: Vec<String>,
@@ -137,12 +131,12 @@ pub(crate) struct Plan {
     pub(crate) replacement: Option<ReplacementPolicy>,
 }
 
-/// The founding, under way or done.
+/// Bootstrap state, in progress or complete.
 pub(crate) struct Founding {
     dir: PathBuf,
     plan: Plan,
     records: Option<Records>,
-    /// The latest statement from each address, and when it came.
+    /// The latest statement from each address, with its arrival time.
     present: BTreeMap<String, (Statement, Instant)>,
     keys: BTreeMap<(Applicant, [u8; 16]), PublicKey>,
 }
@@ -166,8 +160,8 @@ impl Founding {
         self.records.as_ref()
     }
 
-    /// Keys of the configuration that say otherwise than the first records, with what changes the same in a cluster
-    /// that is founded: there they have no effect.
+    /// Bootstrap-only settings that differ from the first descriptor and are therefore ignored, each with the command
+    /// that changes it in a running cluster.
     pub(crate) fn without_effect(&self) -> Vec<(&'static str, &'static str)> {
         let Some(first) = self.records.as_ref().map(|records| &records.first) else {
             return Vec::new();
@@ -184,8 +178,8 @@ impl Founding {
         keys
     }
 
-    /// Whether this key is the one of this id, as far as anybody knows. A gateway's id says nothing, and is not
-    /// kept.
+    /// Whether the statement's key is consistent with every known key for its server ID. Gateway IDs carry no authority
+    /// and are not tracked.
     pub(crate) fn is_key_of(&self, statement: &Statement) -> bool {
         let named = self.records.as_ref().and_then(|records| match statement.applicant {
             Applicant::Member => records.first.member_key(MemberId::of_volume(&statement.id)),
@@ -196,7 +190,7 @@ impl Founding {
         named.is_none_or(|key| key == statement.key) && kept.is_none_or(|key| *key == statement.key)
     }
 
-    /// Remembers the key of an id for ever.
+    /// Permanently binds the server ID to its key.
     pub(crate) fn keep_key(&mut self, statement: &Statement) -> Result<(), FoundingError> {
         let id = (statement.applicant, statement.id);
         if statement.applicant == Applicant::Gateway || self.keys.contains_key(&id) {
@@ -215,8 +209,8 @@ impl Founding {
         kept
     }
 
-    /// Takes up the records of a cluster that a process already belongs to, if the administrator is among those
-    /// who founded it: the join token alone makes nobody's cluster ours.
+    /// Adopts the records of the cluster that an enrolling server already belongs to, provided that `administrator` is
+    /// in its first descriptor. The join token alone must not let a server substitute another cluster.
     pub(crate) fn take_up(
         &mut self,
         of: ClusterId,
@@ -232,7 +226,7 @@ impl Founding {
         Ok(true)
     }
 
-    /// Notes who is there, and says which founding addresses have not applied lately.
+    /// Marks the server as present and returns the initial addresses that have not enrolled recently.
     pub(crate) fn note(&mut self, statement: &Statement, now: Instant) -> Vec<String> {
         if self.wants(statement.applicant).contains(&statement.address) {
             self.present.insert(statement.address.clone(), (statement.clone(), now));
@@ -256,7 +250,7 @@ impl Founding {
         }
     }
 
-    /// Makes the first records of those who are there, and keeps them.
+    /// Creates and persists the bootstrap records from the servers that are present.
     pub(crate) fn found(
         &mut self,
         authority: Vec<u8>,
@@ -296,7 +290,7 @@ impl Founding {
         self.keep(Records::first(first, administrator)?)
     }
 
-    /// Once kept, nothing else is ever given out.
+    /// Persists the records. No other records are handed out afterwards.
     fn keep(&mut self, records: Records) -> Result<(), FoundingError> {
         self.write(CLUSTER_FILE, &encode(&(&records.descriptor, &records.layout)))?;
         self.present.clear();
@@ -360,13 +354,13 @@ mod tests {
         founding.note(&statement(Applicant::Member, 1, "m-0:1"), now);
         founding.note(&statement(Applicant::Node, 2, "n-0:1"), now);
         assert!(founding.note(&statement(Applicant::Node, 3, "n-1:1"), now).is_empty());
-        // Any key can stand for an administrator's here.
+        // Any signer can act as the administrator here.
         let administrator = JoinToken::random().unwrap();
         founding.found(b"authority".to_vec(), &administrator).unwrap();
         (founding, administrator.public_key())
     }
 
-    /// Goal: nobody is counted who may be gone, is another kind of process, or is not wanted.
+    /// Stale requests, wrong roles and unlisted addresses do not count as present.
     #[test]
     fn everybody_has_to_be_there_at_one_time() {
         let dir = tempfile::tempdir().unwrap();
@@ -383,8 +377,8 @@ mod tests {
         assert_eq!(awaited, ["m-0:1", "n-0:1"]);
     }
 
-    /// Goal: there is one founding, and it names the volume that was there last. Method: a pod comes again
-    /// with a new volume before the founding, and the authority starts again after it.
+    /// A pod returns with a new volume before bootstrap, and the authority restarts after it. Bootstrap happens once
+    /// and lists the latest volume.
     #[test]
     fn what_was_founded_stays() {
         let dir = tempfile::tempdir().unwrap();
@@ -400,7 +394,6 @@ mod tests {
         assert!(matches!(Founding::open(dir.path(), plan()), Err(FoundingError::Damaged { .. })));
     }
 
-    /// Goal: who changes the configuration of a cluster that is founded hears that it has no effect.
     #[test]
     fn what_has_no_effect_is_said() {
         let dir = tempfile::tempdir().unwrap();
@@ -415,7 +408,7 @@ mod tests {
         assert_eq!(keys, ["open_registration", "replace_after"]);
     }
 
-    /// Goal: an id keeps its key, over restarts, and by the descriptor too where the keys are lost.
+    /// The binding survives restarts, and the descriptor still enforces it if the `keys` file is lost.
     #[test]
     fn an_id_has_one_key() {
         let dir = tempfile::tempdir().unwrap();
@@ -434,7 +427,7 @@ mod tests {
         assert!(founding.is_key_of(&statement(Applicant::Gateway, 2, "")));
     }
 
-    /// Goal: an authority without records takes up those of a cluster, and of the one that was named only.
+    /// An authority without records adopts only valid records of the named cluster.
     #[test]
     fn records_are_taken_up_as_they_are() {
         let (old, new) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
@@ -447,7 +440,7 @@ mod tests {
             founding.take_up(of, administrator, descriptor.clone(), layout.to_vec())
         };
         assert!(!take_up(other, &administrator, &layout).unwrap());
-        // A cluster that somebody else founded, though all of it checks out.
+        // Valid records, but signed by a different administrator.
         assert!(!take_up(cluster, &PublicKey::from_bytes([9; 32]), &layout).unwrap());
         let mut bent = layout.clone();
         *bent.last_mut().unwrap() ^= 1;

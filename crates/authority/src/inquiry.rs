@@ -1,5 +1,5 @@
-//! What the authority finds out for itself before it adds a storage node, because a gateway's word is not enough: the current
-//! descriptor from the members, and a node's identity from the node.
+//! Independent checks before the authority adds a storage node. The gateway is not trusted, so the current descriptor
+//! comes from the members and the node's identity from the node itself.
 
 use std::time::Duration;
 
@@ -21,7 +21,6 @@ use crate::founding::{FoundingError, Records};
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const CHANNELS_MAX: usize = 128;
 
-/// Why an inquiry has no result.
 #[derive(Debug, thiserror::Error)]
 pub enum InquiryError {
     #[error(transparent)]
@@ -42,19 +41,19 @@ pub enum InquiryError {
     NotNew,
 }
 
-/// The cluster as a majority of its members know it.
+/// The cluster's membership, as confirmed by a majority of the members.
 pub struct Inquiry {
     channels: ChannelPool,
-    /// The cluster on the authority's volume.
+    /// The cluster ID stored on the authority's volume.
     pub cluster: ClusterId,
     /// The latest descriptor.
     pub descriptor: Descriptor,
-    /// The nodes of all descriptors.
+    /// Storage nodes listed in any descriptor, past or current.
     listed: Vec<StorageNode>,
 }
 
 impl Inquiry {
-    /// Follows the descriptors at every configured member.
+    /// Fetches the descriptor chain from every configured member. Fails unless a majority responds.
     pub async fn begin(config: &Config) -> Result<Self, InquiryError> {
         let Records { cluster, first, .. } =
             Records::read(&config.data_dir)?.ok_or(InquiryError::NoCluster)?;

@@ -1,10 +1,9 @@
-//! The authority of a cluster whose processes find each other by themselves, and how a process applies there
-//! (docs/formats/enrolment.md).
+//! The enrolment authority and its client (docs/formats/enrolment.md).
 //!
-//! The authority has the key by which certificates are made, and founds the cluster: it waits until every
-//! founding process has applied, then signs the first descriptor and layout with the administrator's key, keeps
-//! them, and gives them to everybody. Who applies proves to have the join token and the key on its volume. A
-//! certificate admits nobody: who belongs to the cluster is in the descriptor.
+//! The authority holds the CA key and bootstraps the cluster: once every initial server has enrolled, it signs the
+//! first descriptor and layout with the administrator's key, persists them and hands them out. An enrolling server
+//! proves that it holds the join token and the key on its volume. A certificate alone does not grant membership; the
+//! descriptor does.
 
 mod config;
 mod enrol;
@@ -19,7 +18,7 @@ pub use founding::{First, FoundingError, Records};
 pub use inquiry::{Inquiry, InquiryError};
 pub use serve::{Error, run};
 
-/// The role of the authority, in its logs and its certificate.
+/// The authority's role name in logs and certificates.
 pub const ROLE: &str = "authority";
-/// The role of an administrator's key.
+/// The role name of an administrator's key.
 pub const ADMINISTRATOR: &str = "administrator";

@@ -1,14 +1,13 @@
-//! Which host names a process may have in its certificate.
+//! Host name patterns that restrict the names in issued certificates.
 
 use std::str::FromStr;
 
 use coffer_model::enrolment::Applicant;
 
-/// A host name whose labels may be `*`, which stands for one label.
+/// A host name in which `*` matches exactly one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Pattern(Vec<String>);
 
-/// Text that is no pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid host name pattern: expected a host name, in which a label may be *")]
 pub struct InvalidPattern;
@@ -38,19 +37,16 @@ impl Pattern {
     }
 }
 
-/// The names that the processes of each role may have.
+/// The host names that each server role may request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NamesOf {
-    /// Metadata members.
     pub member: Vec<Pattern>,
-    /// Storage nodes.
     pub node: Vec<Pattern>,
-    /// Gateways.
     pub gateway: Vec<Pattern>,
 }
 
 impl NamesOf {
-    /// Whether such a process may have this name.
+    /// Whether a server of this role may request `name`.
     pub(crate) fn allow(&self, applicant: Applicant, name: &str) -> bool {
         let patterns = match applicant {
             Applicant::Member => &self.member,

@@ -1,4 +1,4 @@
-//! Answering applications.
+//! The authority's gRPC server: verifies enrolment requests and issues certificates.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -39,18 +39,17 @@ use crate::config::{Config, TLS_DIR};
 use crate::founding::{Founding, FoundingError, Plan};
 use crate::{ADMINISTRATOR, ROLE};
 
-/// How long what is under way at shutdown may take.
+/// How long requests in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// How old what the metrics say of certificate and volume may be.
+/// Refresh interval of the certificate and volume metrics.
 const LOOK_AT_PROCESS_EVERY: Duration = Duration::from_secs(10);
-/// How often the authority makes itself a new certificate.
+/// Renewal interval of the authority's own certificate.
 const OWN_CERTIFICATE_EVERY: Duration = Duration::from_secs(3600);
-/// The longest descriptor or layout that is taken up.
+/// Maximum size of a descriptor or layout in a request.
 const RECORD_BYTES_MAX: usize = 2 << 20;
-/// When a process whose cluster is not founded yet should ask again.
+/// Retry hint sent with an internal error.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Why the authority could not start or go on.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot use the CA certificate or key")]
@@ -67,9 +66,7 @@ pub enum Error {
         path.display()
     )]
     Administrator {
-        /// Where it was looked for.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: IdentityError,
     },
@@ -77,25 +74,19 @@ pub enum Error {
     Founding(#[from] FoundingError),
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
     #[error("cannot write {}", path.display())]
     Write {
-        /// The file or folder.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
         address: std::net::SocketAddr,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -121,7 +112,7 @@ pub async fn run(config: Config, shutdown: Shutdown) -> Result<(), Error> {
     };
     let founding = Founding::open(&config.data_dir, plan)?;
     if founding.records().is_none() {
-        // Said at the start, not when everybody waits for it.
+        // Fail at startup, rather than when the servers are already waiting.
         administrator(&config)?;
     }
     for (key, instead) in founding.without_effect() {
@@ -194,7 +185,7 @@ fn administrator(config: &Config) -> Result<impl Signer, Error> {
         .map_err(|source| Error::Administrator { path, source })
 }
 
-/// The authority's own certificate.
+/// Issues and renews the authority's own certificate.
 struct Own {
     peer: ProcessId,
     config: Config,
@@ -242,7 +233,7 @@ impl Own {
     }
 }
 
-/// What leads from a certificate that is issued to a trusted one: nothing where the issuer is trusted itself.
+/// The intermediate certificates (PEM) to append to an issued certificate; empty if the issuer is itself trusted.
 fn leading(issuer: &Path, trusted: &Path) -> Result<String, Error> {
     let issuers = read_certificates(issuer)?;
     let trusted = read_certificates(trusted)?;
@@ -259,7 +250,6 @@ struct Inner {
     founding: Mutex<Founding>,
 }
 
-/// Where applications are handed in.
 struct Desk(Arc<Inner>);
 
 #[tonic::async_trait]
@@ -286,7 +276,7 @@ impl AuthorityService for Desk {
 }
 
 impl Inner {
-    /// Whether the applicant has the key it names, and the join token, and may have the names it asks for.
+    /// Verifies the signatures by the server's key and the join token, and that the requested host names are allowed.
     fn check(&self, request: &pb::EnrolRequest) -> Result<Statement, Status> {
         let invalid = |why: &str| status(Code::InvalidArgument, Reason::EnrolmentInvalid, why, &[]);
         if request.statement.len() > STATEMENT_BYTES_MAX
@@ -373,7 +363,7 @@ impl Inner {
             return Ok(pb::EnrolResponse { awaited, ..pb::EnrolResponse::default() });
         };
         founding.keep_key(statement).map_err(|error| failed(&error))?;
-        // Making a certificate takes no look at the founding.
+        // Issuing a certificate does not need the bootstrap lock.
         drop(founding);
         let certificate_pem = self.issue(statement).map_err(|error| failed(&error))?;
         let trusted_pem =
@@ -387,7 +377,8 @@ impl Inner {
         })
     }
 
-    /// A process that belongs to a cluster is of ours, or brings back to us what we have lost.
+    /// Checks that a server with a cluster ID belongs to this cluster. If the authority has lost its records, recovers
+    /// them from the request.
     fn settle(
         &self,
         founding: &mut Founding,
@@ -436,7 +427,7 @@ impl Inner {
 
     fn issue(&self, statement: &Statement) -> Result<String, Error> {
         let peer = ProcessId::new(statement.applicant.role(), statement.id)
-            .expect("our roles are names of roles");
+            .expect("applicant roles are valid role names");
         let names: Vec<&str> = statement.names.iter().map(String::as_str).collect();
         let certificate = OneBoxCa::read(&self.config.issuer, &self.config.key)?.issue_for(
             &statement.request,
@@ -448,7 +439,7 @@ impl Inner {
     }
 }
 
-/// It is our fault, or our disk's: the log says more than the caller is told.
+/// An internal error. Details go to the log, not to the caller.
 fn failed(error: &dyn fmt::Display) -> Status {
     tracing::error!(%error, "cannot process an enrolment request");
     status_with_retry(
@@ -465,8 +456,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: who trusts only what `ca` says can follow a certificate to it. Method: an issuer that is trusted
-    /// itself, first or later in the file, and one that is not.
+    /// Covers an issuer that is trusted directly (first or later in the file) and one that is not.
     #[test]
     fn the_issuer_comes_along_where_nobody_knows_it() {
         let dir = tempfile::tempdir().unwrap();
