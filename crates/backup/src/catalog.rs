@@ -1,13 +1,13 @@
-//! What a destination contains, by the names of its files, and which of them have expired. Other files are left alone.
+//! Backup catalogue: lists a destination by file name and finds expired files. Unknown files are ignored.
 //!
 //! ```text
 //! metadata/<set>/state-<last>
-//! metadata/<set>/changes-<after>-<last>              the Raft entries after one index, up to another
-//! chunks/<series>/<after>-<until>-<written>-<missing>  the chunks after one feed position, up to another
+//! metadata/<set>/changes-<after>-<last>                Raft entries in (after, last]
+//! chunks/<series>/<after>-<until>-<written>-<missing>  chunks at feed positions (after, until]
 //! ```
 //!
-//! A set is named by the time at which it began. A **series** of packs follows one history of the feed, and is named after the set
-//! with which it began.
+//! A set's ID is its start time. A **series** of packs follows one history of the feed, and has the ID of its first
+//! set.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ pub(crate) const PACKS: &str = "chunks";
 pub(crate) struct Span {
     pub(crate) after: u64,
     pub(crate) until: u64,
-    /// For a pack: when it was written, and how many of its chunks no node had.
+    /// Packs only: the write time, and the number of chunks that no node had.
     pub(crate) written_ms: u64,
     pub(crate) missing: u64,
     pub(crate) file: ObjectMeta,
@@ -35,7 +35,7 @@ pub(crate) struct Span {
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Set {
-    /// None where a removal was interrupted, or the file is lost.
+    /// `None` if a removal was interrupted or the file is lost.
     pub(crate) state: Option<Span>,
     pub(crate) changes: Vec<Span>,
 }
@@ -63,7 +63,7 @@ pub(crate) fn pack_name(
     format!("{PACKS}/{series:013}/{after:012}-{until:012}-{written_ms:013}-{missing}").into()
 }
 
-/// The spans that continue from a position without a gap. Where they overlap, the newest and then the longest is taken.
+/// The contiguous run of spans from position `at`. Among overlapping spans, the newest wins, then the longest.
 pub(crate) fn chain(spans: &[Span], mut at: u64) -> Vec<&Span> {
     let mut sorted: Vec<&Span> = spans.iter().collect();
     sorted.sort_by_key(|span| Reverse(span.after));
@@ -80,13 +80,13 @@ pub(crate) fn chain(spans: &[Span], mut at: u64) -> Vec<&Span> {
     }
 }
 
-/// Up to which feed position a series has no gap.
+/// The feed position up to which a series is contiguous.
 pub(crate) fn coverage(packs: &[Span]) -> u64 {
     chain(packs, 0).last().map_or(0, |pack| pack.until)
 }
 
 impl Set {
-    /// The state and the changes that continue it.
+    /// The snapshot file, followed by its contiguous change files.
     pub(crate) fn files(&self) -> Vec<&Span> {
         self.state
             .iter()
@@ -147,7 +147,7 @@ impl Catalog {
         sets.chain(self.series.values().flatten())
     }
 
-    /// Up to which feed position the chunks of a set's history are stored.
+    /// The feed position up to which the backup has the chunks of a set's history.
     pub(crate) fn coverage_of(&self, set: u64) -> u64 {
         self.series.range(..=set).next_back().map_or(0, |(_, packs)| coverage(packs))
     }

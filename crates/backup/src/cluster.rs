@@ -1,5 +1,5 @@
-//! Calls to the metadata members, in the name of a backup process. No member is relied on alone while another answers: they take
-//! turns to send the metadata, and two of them list the chunks.
+//! The backup process's client for the metadata members. To avoid trusting a single member, metadata reads rotate among
+//! them and chunk lists are merged from two.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,44 +29,42 @@ use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Status, Streaming};
 
-/// A member that hangs must not hold the backup up for longer than a round.
+/// Keeps a hung member from delaying the backup by more than one round.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(4);
 const NODE_TIMEOUT: Duration = Duration::from_secs(30);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(30);
 const AVOID_FOR: Duration = Duration::from_secs(60);
 const CHANNELS_MAX: usize = 1024;
 
-/// What it takes to reach a cluster; all of it is in a member's configuration.
+/// Connection settings for a cluster, all taken from a member's configuration.
 pub struct Access {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The latest descriptor that is known without asking.
+    /// The latest locally known descriptor.
     pub descriptor: Descriptor,
-    /// Members that are elsewhere than the descriptor says.
+    /// Address overrides for members that have moved.
     pub moved: Moved,
     /// A restored member that the descriptor may not list.
     pub restored_member: Option<String>,
-    /// The certificates.
     pub tls: Arc<LiveTls>,
-    /// The URI in the own certificate.
+    /// The URI in this process's certificate.
     pub process: ProcessId,
     /// Authenticates calls and files.
     pub secret: Arc<BackupSecret>,
 }
 
-/// The cluster of a backup.
+/// A client of the cluster that is backed up or restored.
 pub struct Cluster {
     pub(crate) access: Access,
     descriptor: Mutex<Descriptor>,
     members: ChannelPool,
     pub(crate) nodes: ChannelPool,
-    /// The place of the member that has last sent metadata.
+    /// Index of the member that last sent metadata.
     last: AtomicUsize,
-    /// When calls to an address have failed.
+    /// Time of the last failed call, by address.
     failed: Mutex<BTreeMap<String, Instant>>,
 }
 
-/// The records that lead to a point.
+/// A stream of snapshot or log records that ends at `point`.
 pub(crate) struct Metadata {
     pub(crate) point: BackupPoint,
     pub(crate) is_state: bool,
@@ -81,7 +79,7 @@ fn is_refusal(status: &Status) -> bool {
     matches!(status.code(), Code::PermissionDenied | Code::FailedPrecondition)
 }
 
-/// Whether a member has said that its log does not contain the point that was named.
+/// Whether the member's log does not contain the requested point.
 pub(crate) fn is_other_log(status: &Status) -> bool {
     known_reason(status) == Some(Reason::OtherLog)
 }
@@ -100,7 +98,7 @@ impl Metadata {
 }
 
 impl Cluster {
-    /// Nothing is connected yet.
+    /// Connects lazily.
     pub fn new(access: Access) -> Self {
         let pool = |timeout| {
             let options =
@@ -122,8 +120,8 @@ impl Cluster {
         self.descriptor.lock().clone()
     }
 
-    /// Asks one member after the other, from the place `first` on, until one answers. Returns its place too. Those that have
-    /// just failed come last.
+    /// Tries the members in turn, starting at index `first`, and returns the first response with its member's index.
+    /// Members that failed recently are tried last.
     async fn ask<T, F: Future<Output = Result<T, Status>>>(
         &self,
         first: usize,
@@ -156,7 +154,7 @@ impl Cluster {
                 }
             }
         }
-        // A member's own reason says more than a failure to connect.
+        // Prefer a member's rejection to a connection error.
         let failure = failures.into_iter().max_by_key(|it| {
             (is_refusal(it), reason_of(it).is_some(), it.code() == Code::Unimplemented)
         });
@@ -172,14 +170,15 @@ impl Cluster {
         })
     }
 
-    /// Follows the descriptors, so that later members are found.
+    /// Fetches newer descriptors, to discover members that were added.
     pub(crate) async fn refresh(&self) -> Result<(), Status> {
         loop {
             let known = self.descriptor();
             let known_number = known.number;
             let answer = self.ask(self.last.load(Ordering::Relaxed), |channel| async move {
                 let mut request = Request::new(GetDescriptorRequest { known_number });
-                // This process may have a gateway's certificate, and must not pass for a gateway of an earlier release.
+                // This process may use a gateway's certificate, and must not be mistaken for a gateway of an earlier
+                // release.
                 request.metadata_mut().insert(RELAYS_HEADER, MetadataValue::from_static("1"));
                 ClusterServiceClient::new(channel).get_descriptor(request).await
             });
@@ -201,7 +200,7 @@ impl Cluster {
         Some(pb::BackupProof { clock_ms, mac: mac.to_vec().into() })
     }
 
-    /// The entries after a point, or the whole state.
+    /// Streams the Raft entries after a point, or a full snapshot.
     pub(crate) async fn metadata(&self, after: Option<BackupPoint>) -> Result<Metadata, Status> {
         let asked = self.ask(self.last.load(Ordering::Relaxed) + 1, |channel| async move {
             let request =
@@ -248,7 +247,7 @@ impl Cluster {
     }
 }
 
-/// Every chunk that either list has, as far as both reach.
+/// The union of two chunk lists, truncated to the range that both cover.
 pub(crate) fn united(
     mut list: pb::ListChunksResponse,
     other: pb::ListChunksResponse,

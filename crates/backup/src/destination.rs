@@ -1,4 +1,4 @@
-//! Where a backup is: a directory, or a prefix in an S3 bucket.
+//! Backup destinations: a directory, or a prefix in an S3 bucket.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -16,11 +16,12 @@ use crate::error::{BackupError, storage};
 
 /// One request moves at most 16 MiB.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
-/// A backup repeats a failed round itself.
+/// Few, because the backup job also retries a failed round.
 const RETRIES: usize = 3;
 /// A temporary file that has not changed for this long was left by a crash.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
-/// One of these says where credentials come from. Without any, the library would try a cloud's metadata address for minutes.
+/// Variables that select a credential source. If none is set, `object_store` would probe the cloud metadata endpoint
+/// for minutes.
 const CREDENTIALS: [&str; 5] = [
     "AWS_ACCESS_KEY_ID",
     "AWS_WEB_IDENTITY_TOKEN_FILE",
@@ -29,11 +30,11 @@ const CREDENTIALS: [&str; 5] = [
     "AWS_METADATA_ENDPOINT",
 ];
 
-/// A place for a backup. Clones are the same one.
+/// A handle to a backup directory or bucket prefix.
 #[derive(Clone, Debug)]
 pub struct Destination {
     pub(crate) store: Arc<dyn ObjectStore>,
-    /// For messages.
+    /// Display name for messages.
     pub(crate) name: String,
     dir: Option<PathBuf>,
 }
@@ -75,7 +76,7 @@ impl Destination {
         }
     }
 
-    /// Removes what interrupted writes have left in a directory. A bucket needs a lifecycle rule for that.
+    /// Removes temporary files left by interrupted writes. A bucket needs a lifecycle rule instead.
     pub(crate) async fn remove_abandoned(&self) {
         fn entries(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
             fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())

@@ -1,37 +1,32 @@
-//! Why a backup or a restore failed.
+//! Backup and restore errors.
 
 use std::path::PathBuf;
 
 use coffer_model::time::LogTime;
 use coffer_service::grpc::status::cause_of;
 
-/// Why a backup or a restore failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error("{0}")]
     Destination(String),
     #[error("cannot use the directory {}", path.display())]
     Directory {
-        /// The directory.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
     #[error("cannot {action} the backup: {why}")]
     Storage {
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// What the store said.
+        /// The object store's error message.
         why: String,
     },
     #[error("{0}")]
     NotFound(String),
     #[error("{file} is damaged: {why}")]
     Damaged {
-        /// Its name.
         file: String,
-        /// What is wrong.
         why: &'static str,
     },
     #[error("{0} was written by a later release; upgrade Coffer")]
@@ -42,16 +37,15 @@ pub enum BackupError {
     Foreign(String),
     #[error("wrong backup key: {file} is encrypted to {recipients}")]
     WrongKey {
-        /// Its name.
         file: String,
-        /// Its public keys.
+        /// The public keys to which the file is encrypted.
         recipients: String,
     },
     #[error("{why}")]
     Incomplete {
         /// The log time of the last usable change.
         usable_until: LogTime,
-        /// What is wrong after that.
+        /// The error that prevents reading further.
         why: Box<Self>,
     },
     #[error("{}", cause_of(.0))]
@@ -64,7 +58,7 @@ impl From<tonic::Status> for BackupError {
     }
 }
 
-/// Describes a failure of the directory or the bucket.
+/// Maps an object store error to [`BackupError::Storage`].
 pub(crate) fn storage<E: std::fmt::Display>(action: &'static str) -> impl Fn(E) -> BackupError {
     move |error| BackupError::Storage { action, why: error.to_string() }
 }

@@ -30,13 +30,13 @@ const VERSION: u16 = 1;
 const END: u32 = 1 << 31;
 /// A record fits into one gRPC message.
 const PART_BYTES_MAX: u32 = 8 << 20;
-/// S3 takes 10,000 uploads for one object, so a state can have 156 GiB.
+/// S3 allows 10,000 parts per object, which limits a snapshot to 156 GiB.
 const UPLOAD_BYTES: usize = 16 << 20;
 const READ_BYTES: usize = 8 << 20;
 /// Enough for most headers.
 const HEADER_READ_BYTES: usize = 4096;
 
-/// What a file holds.
+/// The kind of a backup file.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) enum Content {
     State,
@@ -47,10 +47,10 @@ pub(crate) enum Content {
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Header {
     pub(crate) cluster: ClusterId,
-    /// The file's own name, so that it cannot be moved to another place.
+    /// The file's own path, so that a rename is detected.
     name: String,
     pub(crate) content: Content,
-    /// The state that the file leads to; for chunks, a state whose feed includes them.
+    /// The state after applying the file; for a pack, a state whose feed includes its chunks.
     pub(crate) point: BackupPoint,
     /// Each recipient, and the file's key encrypted to it.
     keys: Vec<([u8; 32], Vec<u8>)>,
@@ -63,7 +63,7 @@ impl Header {
     }
 }
 
-/// What it takes to write files.
+/// The destination and keys for writing backup files.
 #[derive(Clone)]
 pub(crate) struct Author {
     pub(crate) destination: Destination,
@@ -76,7 +76,7 @@ fn context(header: &blake3::Hash, number: u64, is_end: bool) -> Vec<u8> {
     encode(&(header.as_bytes(), number, is_end))
 }
 
-/// A file that appears once it is complete and durable.
+/// Writes one file, which becomes visible only when complete and durable.
 pub(crate) struct Writer {
     out: BufWriter,
     hasher: blake3::Hasher,
@@ -149,7 +149,7 @@ impl Writer {
     }
 }
 
-/// A file whose header has been read. Only its end shows that all of it is intact.
+/// Reads a file after its header. Integrity is not verified until the end is reached.
 pub(crate) struct Reader {
     pub(crate) header: Header,
     input: Input,
@@ -239,7 +239,7 @@ impl Reader {
         Ok(Self { header, input, header_hash, secret: secret.cloned(), cipher: None, records: 0 })
     }
 
-    /// Decrypts from here on.
+    /// Unwraps the file key, so that further records are decrypted.
     pub(crate) fn unlock(&mut self, key: &BackupKey) -> Result<(), BackupError> {
         let (own, keys) = (key.recipient(), &self.header.keys);
         let Some((_, wrapped)) = keys.iter().find(|(recipient, _)| recipient == own.as_bytes())
@@ -258,7 +258,7 @@ impl Reader {
         Ok(())
     }
 
-    /// The next record, which is empty without the key; none after the end has been verified.
+    /// Returns the next record, which is empty unless unlocked, or `None` once the trailer is verified.
     pub(crate) async fn next(&mut self) -> Result<Option<Plaintext>, BackupError> {
         let length = self.input.length().await?;
         let (is_end, encrypted) = (length & END != 0, self.input.take(length & !END).await?);

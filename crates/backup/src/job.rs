@@ -1,5 +1,5 @@
-//! One run of a backup, or a process that follows the cluster. Metadata and chunks then have a loop each, so that a long copy of
-//! chunks does not delay the metadata.
+//! The backup job, one-shot or continuous (`--follow`). In continuous mode, metadata and chunks have separate loops, so
+//! that a long chunk copy does not delay the metadata.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -28,7 +28,6 @@ const ROUND_EVERY: Duration = Duration::from_secs(5);
 /// How often expired files are removed and missing chunks are retried.
 const MAINTAIN_EVERY: Duration = Duration::from_secs(3600);
 
-/// What is backed up, and for whom.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The keys that can decrypt the backup.
@@ -39,18 +38,17 @@ pub struct Options {
     pub chunks: bool,
 }
 
-/// What one run has stored.
+/// Statistics of one backup run.
 #[derive(Clone, Copy, Debug)]
 pub struct Copied {
-    /// The state that the backup leads to.
+    /// The cluster state that the backup restores to.
     pub point: BackupPoint,
-    /// Whether it began a new set.
+    /// Whether the run began a new set.
     pub is_new_set: bool,
     /// Bytes of metadata written.
     pub metadata_bytes: u64,
     /// Chunks written.
     pub chunks: u64,
-    /// Their bytes.
     pub chunk_bytes: u64,
     /// Chunks that no storage node has.
     pub missing_chunks: u64,
@@ -63,11 +61,11 @@ pub struct Job {
     options: Options,
 }
 
-/// A tip, and when it was the cluster's current state.
+/// The latest stored tip, and the time (ms) at which it was the cluster's current state.
 type Current = watch::Receiver<Option<(Tip, u64)>>;
 
 impl Job {
-    /// Nothing is read or written yet.
+    /// Performs no I/O.
     pub fn new(cluster: Cluster, destination: Destination, options: Options) -> Self {
         let (id, secret) = (cluster.access.cluster, Arc::clone(&cluster.access.secret));
         let author =
@@ -79,9 +77,9 @@ impl Job {
     pub async fn run_once(&self) -> Result<Copied, BackupError> {
         let began_ms = now_ms();
         let mut sets = Sets::open(&self.cluster, &self.author, self.options.keep).await?;
-        // First, because a full destination takes nothing new.
+        // Clean up first, in case the destination is full.
         report("remove expired sets", self.clean_up().await.map(drop));
-        // The second member confirms what the first has sent, or replaces it.
+        // Catch up twice, so that a second member confirms or replaces what the first sent.
         let (first_bytes, (tip, second_bytes)) = (sets.catch_up().await?.1, sets.catch_up().await?);
         let metadata_bytes = first_bytes + second_bytes;
         let (mut packs, is_new_set) =
@@ -101,14 +99,14 @@ impl Job {
         })
     }
 
-    /// Returns the bytes in the destination.
+    /// Removes abandoned and expired files. Returns the remaining size in bytes.
     async fn clean_up(&self) -> Result<u64, BackupError> {
         self.author.destination.remove_abandoned().await;
         expire(&self.author, self.options.keep, self.options.chunks).await?;
         Ok(Catalog::list(&self.author.destination).await?.spans().map(|span| span.file.size).sum())
     }
 
-    /// Follows the cluster until it is dropped. Fails only if the destination cannot be used at the start.
+    /// Backs up continuously until the future is dropped. Fails only if the destination is unusable at startup.
     pub async fn follow(
         &self,
         metrics: &Metrics,
@@ -176,17 +174,17 @@ fn number(count: u64) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Housekeeping that fails does not fail the backup.
+/// Logs a housekeeping failure, which does not fail the backup.
 fn report(what: &str, result: Result<(), BackupError>) {
     if let Err(error) = result {
         tracing::warn!(%error, "cannot {what}");
     }
 }
 
-/// Logs when a part begins to fail, and when it works again.
+/// Rate-limited logging of a loop's failures and recovery.
 struct Failures {
     part: &'static str,
-    /// When a failure was last logged, while it lasts.
+    /// When the ongoing failure was last logged.
     logged: Option<Instant>,
 }
 
@@ -215,7 +213,7 @@ impl Failures {
 struct Gauges {
     metadata: IntGauge,
     bytes: IntGauge,
-    /// The time and the missing chunks, with `--chunks`.
+    /// The chunk timestamp and missing-chunk gauges; only with `--chunks`.
     chunks: Option<(IntGauge, IntGauge)>,
 }
 

@@ -20,12 +20,12 @@ use crate::cluster::{Cluster, invalid_answer};
 /// Chunks that are fetched at once: at most 33 MiB, whatever lengths their writers have stated.
 pub(crate) const BATCH: usize = 32;
 
-/// The storage nodes, as one list of chunks describes them.
+/// Clients for the storage nodes named in a `ListChunksResponse`.
 pub(crate) struct Nodes {
     layouts: Vec<Layout>,
     clients: BTreeMap<NodeId, SiblingServiceClient<Channel>>,
     grant: Bytes,
-    /// Nodes that have failed, and why. They are not asked again.
+    /// Failed nodes and their errors. They are not retried.
     failed: BTreeMap<NodeId, String>,
 }
 
@@ -63,7 +63,7 @@ impl Nodes {
             .filter(|node| self.clients.contains_key(node))
     }
 
-    /// The chunks that any node has. Fails if one is absent from the nodes that answer, and another node does not.
+    /// Returns the chunks found on any replica. Fails if a chunk was not found and one of its nodes is unreachable.
     pub(crate) async fn fetch(
         &mut self,
         chunks: &[ChunkId],
@@ -113,7 +113,7 @@ impl Nodes {
             let chunk_ids = chunks.iter().map(|id| id.as_bytes().to_vec().into()).collect();
             let request = pb::PullChunksRequest { chunk_ids, grant: self.grant.clone() };
             let answer = contained(client.pull_chunks(request)).await?.into_inner().chunks;
-            // After the last chunk in it, the answer was full or the node has no more.
+            // Chunks after the last returned one either did not fit into the response or are absent.
             let Some(last) = answer.iter().rposition(|bytes| !bytes.is_empty()) else { break };
             let intact = chunks
                 .iter()

@@ -1,5 +1,5 @@
-//! Writes the chunks. The feed lists them in order of commit, so the packs of a series continue from one position. A pack is never
-//! read to be rewritten: its range is copied from the cluster again, without what has been purged since.
+//! Writes chunks into packs. The feed lists chunks in commit order, so a series resumes from one position. Repacking
+//! never reads a pack: it fetches the range from the cluster again, without the chunks purged since.
 
 use bytes::Bytes;
 use coffer_model::backup::BackupPoint;
@@ -14,7 +14,7 @@ use crate::sets::Tip;
 
 /// A pack is closed at this size. It is collected in memory.
 const PACK_BYTES: u64 = 32 << 20;
-/// `--follow` writes small packs. This many in a row are merged.
+/// Minimum number of consecutive small packs to merge. `--follow` writes small packs.
 const MERGED_MIN: usize = 32;
 /// A smaller pack is not worth rewriting for its purged chunks.
 const SPARSE_BYTES_MIN: u64 = 1 << 20;
@@ -22,9 +22,9 @@ const SPARSE_BYTES_MIN: u64 = 1 << 20;
 pub(crate) struct Packs<'a> {
     cluster: &'a Cluster,
     author: &'a Author,
-    /// The series, and the position up to which it is stored; none until it has been checked against the cluster's log.
+    /// The series and the feed position that it reaches; `None` until checked against the cluster's log.
     end: Option<(u64, u64)>,
-    /// The set during which that was checked.
+    /// The set that was current when `end` was checked.
     checked_in: u64,
     /// The chunks and bytes that were written.
     pub(crate) copied: (u64, u64),
@@ -32,7 +32,7 @@ pub(crate) struct Packs<'a> {
     pub(crate) missing: u64,
 }
 
-/// A range of the feed, fetched.
+/// The chunks fetched for a range of the feed.
 struct Fetched {
     until: u64,
     chunks: Vec<Bytes>,
@@ -46,7 +46,7 @@ impl<'a> Packs<'a> {
 
     /// Stores the chunks of the metadata up to `tip`.
     pub(crate) async fn catch_up(&mut self, tip: &Tip) -> Result<(), BackupError> {
-        // Another history always starts a new set.
+        // A diverged history always starts a new set, so one check per set suffices.
         let (series, mut after) = match self.end.filter(|_| self.checked_in == tip.set) {
             Some(end) => end,
             None => self.find_end(tip).await?,
@@ -61,7 +61,7 @@ impl<'a> Packs<'a> {
         Ok(())
     }
 
-    /// Continues the newest series if the cluster's history and the keys are still its own, and otherwise starts one.
+    /// Resumes the newest series if the cluster's history and the recipients are unchanged; otherwise starts a new one.
     async fn find_end(&mut self, tip: &Tip) -> Result<(u64, u64), BackupError> {
         let catalog = Catalog::list(&self.author.destination).await?;
         self.missing = 0;
@@ -87,7 +87,7 @@ impl<'a> Packs<'a> {
         Ok((series, coverage(packs)))
     }
 
-    /// Fetches chunks from a position on, until there are `bytes_max` of them or the range ends.
+    /// Fetches the chunks in `(after, until]`, stopping once `bytes_max` is reached.
     async fn fetch(
         &self,
         point: BackupPoint,
@@ -144,7 +144,7 @@ impl<'a> Packs<'a> {
     pub(crate) async fn maintain(&mut self, tip: &Tip, repack: bool) -> Result<(), BackupError> {
         let catalog = Catalog::list(&self.author.destination).await?;
         let Some((series, _)) = self.end else { return Ok(()) };
-        // Packs of another history may be the only copies until this one has its own.
+        // Packs of an earlier history may be the only copies until this series has packs of its own.
         let Some(packs) = catalog.series.get(&series) else { return Ok(()) };
         for pack in catalog.expired_packs(tip.point.feed) {
             self.author.destination.remove(&pack.file.location).await?;
@@ -184,7 +184,7 @@ impl<'a> Packs<'a> {
     }
 }
 
-/// How many packs at the start fit into one.
+/// The number of leading packs that fit into one pack.
 fn small_run(packs: &[&Span]) -> usize {
     let mut bytes = 0;
     let fits = |pack: &&&Span| {

@@ -1,4 +1,4 @@
-//! Reads a backup: the records that lead to one moment, or every file.
+//! Reads a backup, for a point-in-time restore or for verification.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,14 +16,14 @@ use crate::destination::Destination;
 use crate::error::BackupError;
 use crate::file::{Content, Header, Reader};
 
-/// The moment that is restored.
+/// The restore target.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Until {
-    /// The latest.
+    /// The latest state.
     End,
-    /// The last one at or before this log time.
+    /// The last state at or before this log time.
     Time(LogTime),
-    /// The latest for which the backup has the chunks too.
+    /// The latest state whose chunks are all in the backup.
     Chunks,
 }
 
@@ -34,7 +34,7 @@ pub struct Backup {
     secret: Option<Arc<BackupSecret>>,
 }
 
-/// A step towards a state.
+/// One item of a restore stream.
 pub enum Record {
     /// A part of the snapshot.
     State(Plaintext),
@@ -44,18 +44,17 @@ pub enum Record {
     Verified(BackupPoint),
 }
 
-/// The records that lead to one moment, in order.
+/// The ordered stream of records up to a restore target.
 pub struct Records<'a> {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Up to which feed position the backup has the chunks.
+    /// The feed position up to which the backup has the chunks.
     pub chunks_until: u64,
     backup: &'a Backup,
     key: &'a BackupKey,
     until: Until,
     reader: Option<Reader>,
     files: VecDeque<&'a ObjectMeta>,
-    /// The set, if changes are missing after `files`.
+    /// The set's ID, if it has a gap after `files`.
     gap: Option<u64>,
     last: Option<BackupPoint>,
 }
@@ -63,28 +62,28 @@ pub struct Records<'a> {
 /// What one set can restore.
 #[derive(Clone, Copy, Debug)]
 pub struct SetSummary {
-    /// Its first state.
+    /// The earliest restorable state.
     pub first: BackupPoint,
-    /// Its last state.
+    /// The latest restorable state.
     pub last: BackupPoint,
     /// The last state whose chunks are in the backup.
     pub with_chunks: Option<BackupPoint>,
 }
 
-/// What a backup holds.
+/// The result of verifying a backup.
 #[derive(Debug, Default)]
 pub struct Contents {
     /// The cluster, if any file could be read.
     pub cluster: Option<ClusterId>,
     /// The usable sets, oldest first.
     pub sets: Vec<SetSummary>,
-    /// The files that were read.
+    /// Number of files read.
     pub files: u64,
-    /// Their bytes.
+    /// Total size of the files read.
     pub bytes: u64,
     /// Whether there are any packs.
     pub has_chunks: bool,
-    /// The chunks that no node had when they were to be copied.
+    /// Number of chunks that no node had at backup time.
     pub missing_chunks: u64,
     /// Damaged files and gaps.
     pub problems: Vec<BackupError>,
@@ -125,13 +124,13 @@ impl Backup {
         Reader::header(&self.destination, &state.file, self.secret.as_ref()).await
     }
 
-    /// The newest set that begins no later than the moment.
+    /// Selects the newest set that begins no later than the restore target.
     async fn select(&self, until: Until) -> Result<(u64, &Set), BackupError> {
         let oldest = self.catalog.sets.keys().next().copied();
         for (&id, set) in self.catalog.sets.iter().rev() {
             let fits = match until {
                 Until::End => true,
-                // The name is enough to skip a set, which may be damaged.
+                // Check the ID first, to skip a set without reading its possibly damaged header.
                 Until::Time(time) => {
                     (id <= time.unix_ms() || Some(id) == oldest)
                         && self.header(id, set).await?.point.time <= time
@@ -150,7 +149,7 @@ impl Backup {
         }))
     }
 
-    /// Starts to read the records for a moment. Fails at once for a wrong key or a foreign backup.
+    /// Opens the record stream for a restore target. Fails immediately for a wrong key or another cluster's backup.
     pub async fn records<'a>(
         &'a self,
         until: Until,
@@ -214,7 +213,7 @@ impl Backup {
         Ok(contents)
     }
 
-    /// The file's point; none if it has a problem, which is added to `contents`.
+    /// Returns the file's point, or `None` after adding its problem to `contents`.
     async fn verify_file(
         &self,
         file: &ObjectMeta,
@@ -243,7 +242,7 @@ impl Backup {
 }
 
 impl Records<'_> {
-    /// The next record; none once the moment is reached.
+    /// Returns the next record, or `None` once the restore target is reached.
     pub async fn next(&mut self) -> Result<Option<Record>, BackupError> {
         let record = self.read().await;
         record.map_err(|why| match (&why, self.last) {
@@ -258,7 +257,7 @@ impl Records<'_> {
         let mut reader = match self.reader.take() {
             Some(reader) => reader,
             None => {
-                // Times are typed by the second.
+                // Users give times with a precision of one second.
                 let second = |time: LogTime| time.unix_ms() / 1000;
                 if matches!((self.until, self.last), (Until::Time(time), Some(last)) if second(time) <= second(last.time))
                 {

@@ -1,4 +1,4 @@
-//! Writes the metadata: changes for as long as the newest set can be continued, and otherwise a new state.
+//! Writes metadata sets: incremental changes while the newest set can be continued, otherwise a new snapshot.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use crate::cluster::Cluster;
 use crate::error::{BackupError, storage};
 use crate::file::{Author, Content, Reader};
 
-/// A new set begins when the changes outweigh the state and this, so that a restore stays short. Each file counts as a request.
+/// A new set begins when the changes exceed both this size and the snapshot's, to keep restores short. Each file adds
+/// `FILE_WEIGHT_BYTES` for the cost of its request.
 const CHANGES_BYTES_MIN: u64 = 1 << 30;
 const FILE_WEIGHT_BYTES: u64 = 64 << 10;
 
@@ -20,7 +21,7 @@ const FILE_WEIGHT_BYTES: u64 = 64 << 10;
 pub(crate) struct Tip {
     pub(crate) set: u64,
     pub(crate) point: BackupPoint,
-    /// How much weight of changes the set can still take.
+    /// Weighted bytes of changes that the set can still take.
     budget: u64,
 }
 
@@ -29,12 +30,12 @@ pub(crate) struct Sets<'a> {
     pub(crate) author: &'a Author,
     pub(crate) keep: Duration,
     tip: Option<Tip>,
-    /// The ID of the newest set, also if it cannot be continued.
+    /// The ID of the newest set, even if it cannot be continued.
     newest: u64,
 }
 
 impl<'a> Sets<'a> {
-    /// Finds out where the last run ended. Fails if the destination holds another cluster's backup.
+    /// Finds the end of the last run. Fails if the destination holds another cluster's backup.
     pub(crate) async fn open(
         cluster: &'a Cluster,
         author: &'a Author,
@@ -131,8 +132,8 @@ impl<'a> Sets<'a> {
     }
 }
 
-/// Removes the sets that are not needed to go back by `keep`, once the state that replaces them has proven intact.
-/// `with_chunks`, the newest set whose chunks are stored stays too.
+/// Removes the sets that are not needed to go back by `keep`, after verifying the snapshot that replaces them. With
+/// `with_chunks`, also keeps the newest set whose chunks are stored.
 pub(crate) async fn expire(
     author: &Author,
     keep: Duration,
@@ -159,7 +160,7 @@ pub(crate) async fn expire(
             .await?;
     }
     for (id, set) in catalog.sets.range(..needed) {
-        // From its end, so that an interruption leaves a usable set.
+        // Remove the newest file first, so that an interruption leaves a usable set.
         let mut changes: Vec<_> = set.changes.iter().collect();
         changes.sort_by_key(|span| std::cmp::Reverse(span.until));
         for span in changes.into_iter().chain(&set.state) {

@@ -1,4 +1,4 @@
-//! Files and catalogs, without a cluster. `tests/chaos` has the backups and restores of real ones.
+//! Unit tests of backup files and catalogues. End-to-end backup and restore tests are in `tests/chaos`.
 
 use std::fs;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn secret(dir: &TempDir) -> Arc<BackupSecret> {
     Arc::new(BackupSecret::read(&setup).unwrap())
 }
 
-/// The state after entry `index`, at as many seconds, with as many chunks.
+/// A point whose revision, feed position and time in seconds all equal `index`.
 fn point(index: u64) -> BackupPoint {
     let time = LogTime::from_unix_ms(index * 1000);
     BackupPoint {
@@ -199,14 +199,14 @@ async fn a_pack_expires_only_behind_a_complete_replacement_that_every_set_can_us
     let kit = Kit::new();
     kit.write(state_name(100, 1), Content::State, 1).await;
     let packs = [
-        (10, (0, 9), 10, 0), // of an earlier history
+        (10, (0, 9), 10, 0), // from an earlier history
         (50, (0, 4), 50, 0),
         (50, (4, 8), 51, 0),
-        (50, (0, 8), 90, 0), // replaces both before the set began
+        (50, (0, 8), 90, 0), // replaces the previous two, before the set began
         (50, (8, 12), 52, 0),
         (50, (8, 12), 110, 0), // lacks what was purged since the set began
         (50, (12, 16), 53, 2),
-        (50, (12, 16), 91, 1), // is incomplete
+        (50, (12, 16), 91, 1), // incomplete
     ];
     for (series, range, written, missing) in packs {
         kit.write(pack_name(series, range, written, missing), Content::Chunks, 16).await;

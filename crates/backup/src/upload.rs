@@ -1,5 +1,5 @@
-//! Puts the chunks of a backup onto the storage nodes of a recovered cluster. The cluster's feed says which are needed, so purged
-//! chunks stay out, and repeating it does no harm.
+//! Restores a backup's chunks to the storage nodes of a recovered cluster. The cluster's feed selects the chunks, so
+//! purged ones are skipped. Idempotent.
 
 use std::collections::BTreeSet;
 
@@ -15,14 +15,14 @@ use crate::error::BackupError;
 use crate::nodes::{BATCH, Nodes, id_of};
 use crate::read::Backup;
 
-/// What a restore of chunks has done.
+/// Statistics of a chunk restore.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Uploaded {
-    /// The chunks that were stored.
+    /// Number of chunks stored.
     pub chunks: u64,
-    /// Their bytes.
+    /// Total size of the chunks stored.
     pub bytes: u64,
-    /// The chunks that neither the backup nor a storage node has.
+    /// Number of chunks that neither the backup nor a storage node has.
     pub lost: u64,
 }
 
@@ -51,7 +51,7 @@ pub async fn restore_chunks(
             if !covered.any(|it| id_of(it).is_ok_and(|id| wanted.contains(&id))) {
                 continue;
             }
-            // Each pack gets a fresh grant, however long the restore takes.
+            // Get a fresh grant per pack, so that it cannot expire during a long restore.
             let mut nodes = Nodes::of(cluster, &cluster.chunks(None, 0, 0).await?)?;
             match upload(backup, key, pack, &mut wanted, &mut nodes, &mut uploaded).await {
                 Err(error @ BackupError::WrongKey { .. }) => wrong_key = Some(error),
@@ -69,7 +69,7 @@ pub async fn restore_chunks(
         if let Some(error) = wrong_key.take().filter(|_| !wanted.is_empty()) {
             return Err(error);
         }
-        // These may have been written after the backup.
+        // The remaining chunks may have been written after the backup: look for them on the nodes.
         let mut nodes = Nodes::of(cluster, &cluster.chunks(None, 0, 0).await?)?;
         for batch in Vec::from_iter(wanted).chunks(BATCH) {
             uploaded.lost += (batch.len() - nodes.fetch(batch).await?.len()) as u64;
