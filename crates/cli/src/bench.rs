@@ -1,8 +1,7 @@
-//! `coffer bench`: measures a cluster of its own, beside what the machine could do at best.
+//! `coffer bench`: benchmarks a temporary cluster and compares the results with the machine's hardware limits.
 //!
-//! Everything runs several times, each time on a fresh cluster of separate processes, ceilings too, and
-//! what is printed is the median with the lowest and the highest: machines are noisy, and only figures of
-//! one run compare.
+//! Every measurement, including the limits, is repeated on a fresh multi-process cluster and reported as median,
+//! minimum and maximum. Machines are noisy, so only figures from the same run are comparable.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -45,7 +44,7 @@ mod table;
 mod works;
 
 const MIB: usize = 1 << 20;
-/// Bytes of a small file: the largest that needs no chunk.
+/// Size of a small file: the largest that is stored inline, without a chunk.
 const SMALL_BYTES: usize = 4096;
 
 /// What is measured, if not throughput and latencies.
@@ -153,7 +152,7 @@ pub(crate) async fn run(args: BenchArgs, by: ChunkRoute, as_json: bool) -> Resul
     Ok(())
 }
 
-/// Measures one thing; gives it for programs and for people.
+/// Runs one benchmark subcommand and returns its result as JSON and as text.
 async fn measure_one(
     what: BenchCommand,
     folder: &Path,
@@ -216,8 +215,8 @@ async fn measure(args: &BenchArgs, by: ChunkRoute, folder: &Path) -> Result<(Tab
         let done = measure_on(args, by, &of_run, &cluster, &pattern, &mut table).await;
         cluster.stop().await;
         done?;
-        // The trees stay to the end: while many files have just been removed, some file systems take
-        // several times as long to make others.
+        // Keep the local trees until the end: some file systems create files several times more slowly just after a
+        // mass deletion.
         std::fs::remove_dir_all(&cluster_dir)?;
     }
     table.set_ceilings(|work| ceilings.of(work));
@@ -253,18 +252,18 @@ async fn measure_on(
     Ok(())
 }
 
-/// A user of the cluster.
+/// The benchmark's user account.
 struct User {
     folder: PathBuf,
     endpoint: Endpoint,
     name: UserName,
     password: String,
-    /// By which way chunks go.
+    /// Route for file data.
     by: ChunkRoute,
 }
 
 impl User {
-    /// Registers one, with a password that nobody else knows.
+    /// Registers a user with a random password.
     async fn register(folder: &Path, cluster: &Temporary) -> Result<Self> {
         let gateway = cluster.founded.gateway().context("the cluster has no gateway")?;
         let endpoint = Endpoint {
@@ -288,7 +287,7 @@ impl User {
         Ok(Engine::connect_by(&self.endpoint, state, self.by).await?)
     }
 
-    /// A session with a memory of its own.
+    /// Logs in with a separate state directory named `client`.
     async fn log_in(&self, client: &str) -> Result<Session> {
         let engine = self.engine(client).await?;
         Ok(engine.session(engine.login(&self.name, &self.password).await?)?)

@@ -1,7 +1,7 @@
-//! Every command there is. Those that talk to a cluster stand in the files below, each with what it takes, does and
-//! prints; `account`, `moment` and `path` have what several of them need. [`Command::run`] shows where the others are. A
-//! new one is a file, its `mod` and `use` line, a line in [`Command`], one in [`Command::run`], and its name
-//! in a group of [`help`].
+//! The command tree and its dispatch. Each command's arguments, logic and output are in a submodule.
+//!
+//! To add a command, create its file, add its `mod` and `use` lines, a variant of [`Command`] and an arm in
+//! [`Command::run`], and list its name in a group in [`help`].
 
 pub(crate) mod account;
 pub(crate) mod admin;

@@ -1,4 +1,4 @@
-//! What all commands share: the options, the session of this machine's user, and how results are shown.
+//! The context shared by all commands: global options, the local user's session, and result output.
 
 pub(crate) mod login;
 pub(crate) mod web;
@@ -17,12 +17,13 @@ use self::login::StayLoggedIn;
 use crate::ui::args::Global;
 use crate::ui::output::{self, bytes_text, until_purged_text};
 
-/// Where a command is run.
+/// The context in which a command runs.
 pub(crate) struct Console {
     pub(crate) global: Global,
 }
 
-/// Names the items that failed verification. A command that polls keeps one, so that a lasting failure is printed once.
+/// Reports items that failed verification. A polling command reuses one, so that a persistent failure is printed only
+/// once.
 #[derive(Default)]
 pub(crate) struct SkipReport(BTreeSet<String>);
 
@@ -60,13 +61,13 @@ impl Console {
         Ok(session)
     }
 
-    /// Does something as the user who is logged in.
+    /// Runs `work` in the logged-in user's session, then cross-checks the answers and saves the verified state.
     pub(crate) async fn in_session(
         &self,
         work: impl AsyncFnOnce(&Session) -> Result<()>,
     ) -> Result<()> {
         let session = self.session().map_err(|error| match error {
-            // A session that another program has opened may be elsewhere.
+            // Name the path: a login from another environment may have stored its session elsewhere.
             ClientError::NotLoggedIn => {
                 let place = self.file().map(|file| file.path().display().to_string());
                 let place = place.unwrap_or_default();
@@ -91,7 +92,7 @@ impl Console {
         } else {
             session.take_contradiction()
         };
-        // What was seen is remembered also when the command failed.
+        // Save the verified state even if the command failed.
         let saved = session.save_marks().await;
         session.settle().await;
         self.tell_ways(&session);
@@ -106,7 +107,7 @@ impl Console {
         report_suspicions(&session).await;
         done?;
         match saved {
-            // What was to be done is done.
+            // The command itself succeeded, so only warn.
             Err(error @ ClientError::Local { .. }) => {
                 let text = "warning: cannot save the verified cluster state for later commands";
                 output::remark(&format!("{text}: {}", output::chain(&error.into())));
@@ -116,7 +117,7 @@ impl Console {
         }
     }
 
-    /// The same for work that may outlast the login.
+    /// Like `in_session`, for work that may outlast the login.
     pub(crate) async fn in_long_session(
         &self,
         login: &StayLoggedIn,
@@ -129,7 +130,7 @@ impl Console {
         .await
     }
 
-    /// The cluster that `--server` names, without a session.
+    /// Connects to the cluster given by `--server`, without a session.
     pub(crate) async fn engine(&self) -> Result<Engine> {
         let Some(server) = self.global.server.clone() else {
             let what = "no server specified; pass --server HOST:PORT or set COFFER_SERVER";
@@ -144,12 +145,12 @@ impl Console {
         Ok(Engine::connect_by(&endpoint, StateDir::standard()?, self.global.path.into()).await?)
     }
 
-    /// Shows JSON or text.
+    /// Prints a command's output as JSON or text.
     pub(crate) fn show(&self, value: &Value, text: &str) {
         if self.global.json { output::json(value) } else { output::line(text) }
     }
 
-    /// Says by which way chunks went, if it was asked for.
+    /// With `--verbose`, prints which routes the chunks took.
     fn tell_ways(&self, session: &Session) {
         if self.global.verbose {
             let ways = session.ways();
@@ -161,19 +162,19 @@ impl Console {
         }
     }
 
-    /// Says to programs what was done; people see that no error came.
+    /// Prints `value` with `--json`, and nothing otherwise.
     pub(crate) fn noted(&self, value: &Value) {
         if self.global.json {
             output::json(value);
         }
     }
 
-    /// Says what was done, to whoever watches.
+    /// Reports a completed action: `value` with `--json`, otherwise `text` on standard error.
     pub(crate) fn told(&self, value: &Value, text: &str) {
         if self.global.json { output::json(value) } else { output::remark(text) }
     }
 
-    /// The state of a cluster is no secret; nobody needs to be logged in to see it.
+    /// Fetches the cluster status, which needs no login.
     pub(crate) async fn cluster_status(&self) -> Result<GetStatusResponse> {
         match self.session() {
             Ok(session) => Ok(session.status().await?),
@@ -181,7 +182,7 @@ impl Console {
         }
     }
 
-    /// Which storage nodes are within reach of this machine.
+    /// Probes which storage nodes are reachable from this machine.
     pub(crate) async fn reach(&self) -> Option<Reach> {
         match self.session() {
             Ok(session) => session.reach().await,
@@ -190,14 +191,14 @@ impl Console {
     }
 }
 
-/// Tells the cluster about the failed verifications that the user was told about.
+/// Reports to the cluster the verification failures that were shown to the user.
 async fn report_suspicions(session: &Session) {
     for suspicion in output::take_suspicions() {
         session.report(suspicion).await;
     }
 }
 
-/// Where a quota is used up, says how much it is, as far as the cluster can be asked.
+/// Adds the current usage and limit to a quota error, if the cluster can be queried.
 pub(crate) async fn with_figures(session: &Session, done: Result<()>) -> Result<()> {
     let Err(error) = done else { return Ok(()) };
     let Some(ClientError::QuotaExceeded { owner: Some(owner) }) = error.downcast_ref() else {
@@ -224,6 +225,6 @@ fn figures_text(files: &str, usage: &HomeUsage, retention_ms: u64) -> String {
     )
 }
 
-/// Threads for what waits for a disk. Each keeps some megabytes for what it allocates, so hundreds of them
-/// would take more memory than everything else.
+/// Limit for blocking I/O threads. Each retains a few megabytes of allocator cache, so hundreds would dominate memory
+/// use.
 pub(crate) const BLOCKING_THREADS_MAX: usize = 32;

@@ -1,5 +1,5 @@
-//! The one binary, `coffer`: what users type, the server roles, and a whole cluster for development.
-//! Without the `server` feature it has only the commands for users and administrators.
+//! The `coffer` binary: client and administration commands, the server roles, and a development cluster. Without the
+//! `server` feature, it has only the client and administration commands.
 
 #[cfg(feature = "server")]
 mod bench;
@@ -23,11 +23,11 @@ use crate::command::help::command_line;
 use crate::context::BLOCKING_THREADS_MAX;
 use crate::ui::{exit, output};
 
-// glibc's allocator gives large buffers back to the system and takes them again all the time.
+// glibc's allocator repeatedly unmaps and remaps large buffers.
 #[global_allocator]
 static ALLOCATOR: MiMalloc = MiMalloc;
 
-/// The exit code of a wrong command line.
+/// Exit code for an invalid command line.
 const USAGE: u8 = 2;
 
 fn main() -> ExitCode {
@@ -55,7 +55,7 @@ fn main() -> ExitCode {
     let outcome = match runtime {
         Ok(runtime) => {
             let outcome = runtime.block_on(traced::run(cli, &name));
-            // What still runs in the background must not hold up the end of a command.
+            // Background tasks must not delay the exit.
             runtime.shutdown_timeout(std::time::Duration::from_secs(1));
             outcome
         }
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// `find` has long options with one dash everywhere else.
+/// Rewrites `-name` and `-type` after `find`, for compatibility with find(1).
 fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     let mut is_find = false;
     let word = |word: OsString| {
@@ -81,7 +81,7 @@ fn as_typed(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
     words.map(word).collect()
 }
 
-/// Ends with what is wrong with the command line, or with the help that was asked for.
+/// Prints a usage error or the requested help, and exits.
 fn refuse(error: &clap::Error) -> ! {
     #[cfg(not(feature = "server"))]
     if let Some(clap::error::ContextValue::String(name)) =
@@ -112,11 +112,11 @@ fn refuse(error: &clap::Error) -> ! {
     error.exit()
 }
 
-/// Lets this process, and those it starts, have as many files and connections open as the system allows. Most systems
-/// begin with far fewer, for the sake of programs that wait with `select`; none here do.
+/// Raises the soft limit on open files to the hard limit, for this process and its children. The low default exists for
+/// programs that use `select`, which this one does not.
 fn allow_all_files() {
     let limit = getrlimit(Resource::Nofile);
-    // If that is refused, it goes on with fewer: who keeps many open keeps to a share of what is allowed.
+    // On failure, continue with the lower limit: components size their pools from the actual limit.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
@@ -125,7 +125,7 @@ mod tests {
 
     use super::*;
 
-    /// A storage node of a terabyte has thousands of files, and systems allow 1,024 at first.
+    /// A storage node with a terabyte has thousands of files, and the default limit is 1,024.
     #[test]
     fn the_limit_of_open_files_is_raised_to_what_the_system_allows() {
         let limit = getrlimit(Resource::Nofile);

@@ -1,5 +1,5 @@
-//! Each command is a trace: whatever it leads to, in whatever processes, has its id in their logs. Where a collector is named, the
-//! command is a span there as well.
+//! Runs each command as a trace, whose ID appears in the logs of every server that it reaches. With a collector
+//! configured, the command is also exported as a span.
 
 use anyhow::Result;
 use coffer_service::observe::telemetry::{self, LogFormat, Otlp};
@@ -9,17 +9,17 @@ use crate::command::Cli;
 use crate::ui::logging::collector;
 use crate::ui::output;
 
-/// The variable by which a program that starts others says what they belong to.
+/// Environment variable with the W3C trace context of the parent process.
 const PARENT: &str = "TRACEPARENT";
 
-/// Runs a command. Servers make a trace of each call, and not of themselves.
+/// Runs a command in a trace. Server commands are exempt: they trace each call instead.
 pub(crate) async fn run(cli: Cli, name: &str) -> Result<()> {
     #[cfg(feature = "server")]
     if matches!(&cli.command, crate::command::Command::Server(command) if command.is_server()) {
         return cli.command.run(cli.global).await;
     }
     let otlp = collector().map(|endpoint| Otlp { endpoint, role: "client", instance: None });
-    // What is logged is for servers; a person is told what matters.
+    // Client commands export spans but print no logs.
     let telemetry = match &otlp {
         Some(otlp) => Some(telemetry::init(LogFormat::Text, "off", Some(otlp))?),
         None => None,

@@ -121,7 +121,7 @@ impl Bench<'_> {
         Ok(())
     }
 
-    /// The backup runs in this process, whose CPU time is counted.
+    /// Measures the CPU overhead of `--follow`. The backup runs in this process, so its CPU time is included.
     async fn follow(&mut self, processes: &Processes) -> Result<(f64, [f64; 3])> {
         let access = AccessArgs { config: Some(self.config.clone()), enrol: None }
             .open(None, &Shutdown::new())

@@ -1,5 +1,5 @@
-//! What the machine could do at best, measured by the same program in the same run: the cipher, the
-//! hash, the disk, names, and gRPC over TLS on loopback with nothing behind it.
+//! Hardware limits (ceilings), measured in the same run as the workloads: cipher, hash, disk, name decryption, and gRPC
+//! over TLS to a no-op loopback server.
 
 use std::fs::File;
 use std::io::Write;
@@ -40,30 +40,29 @@ use super::table::median;
 use super::works::tree_mib_per_file;
 use super::{MIB, SMALL_BYTES};
 
-/// Bytes that go through one thread of a computing ceiling.
+/// Bytes that each thread encrypts or hashes.
 const COMPUTED_BYTES: usize = 256 * MIB;
-/// Bytes that are written to the disk.
+/// Bytes written in the sequential disk test.
 const WRITTEN_BYTES: usize = 256 * MIB;
-/// Small writes, each with a sync of its own.
+/// Number of small writes, each followed by a sync.
 const SYNCS: usize = 100;
-/// Names that each thread opens.
+/// Names that each thread decrypts.
 const NAMES: usize = 100_000;
-/// Bytes of one message.
 const MESSAGE_BYTES: usize = 4 * MIB;
-/// Large messages sent, and under way at a time.
+/// Large messages to send, in total and concurrently.
 const MESSAGES: usize = 128;
 const MESSAGES_AT_ONCE: usize = 4;
-/// Calls without content, one after the other and with many at a time.
+/// Empty calls to make, sequentially and concurrently.
 const CALLS_ALONE: usize = 500;
 const CALLS: usize = 16_000;
 const CALLS_AT_ONCE: usize = 64;
 
-/// How often every byte of a file is stored.
+/// Replicas of each chunk.
 const REPLICAS: f64 = 3.0;
-/// Calls that follow on each other for one change by itself: to the gateway, from there to the leader, and
-/// from there to a follower. A read takes as many: the leader asks whether it leads.
+/// Sequential RPCs per write: client to gateway, gateway to leader, leader to follower. A read takes as many, because
+/// the leader confirms its leadership.
 const CALLS_IN_TURN: f64 = 3.0;
-/// Calls that one operation of many at a time needs: to the gateway, and from there to the leader.
+/// RPCs per operation under concurrency: client to gateway, and gateway to leader.
 const CALLS_EACH: f64 = 2.0;
 
 const CIPHER_ONE: &str = "cipher, one core";
@@ -78,10 +77,10 @@ const CALL_ALONE: &str = "gRPC calls without content, one at a time";
 const CALL: &str = "gRPC calls without content, 64 at a time";
 const NAME: &str = "names opened, all cores";
 
-/// One measurement, in what the name says.
+/// One measurement: name, unit and value.
 pub(super) struct Sample(&'static str, &'static str, f64);
 
-/// What was measured, in all runs.
+/// The name, unit and values of each ceiling across all runs.
 #[derive(Default)]
 pub(super) struct Ceilings(Vec<(&'static str, &'static str, Vec<f64>)>);
 
@@ -99,8 +98,7 @@ impl Ceilings {
         self.0.iter().find(|(known, ..)| *known == name).and_then(|(.., values)| median(values))
     }
 
-    /// The best rate there could be for a kind of work, and of what it is made: what has to be computed,
-    /// all on these cores, or what has to be written to this disk.
+    /// The highest possible rate of a workload and a description of its bottleneck: CPU across all cores, or the disk.
     pub(super) fn of(&self, work: &str) -> Option<(f64, String)> {
         match work {
             "put_large_gateway" => self.put_bytes(1.0 + REPLICAS, "cipher and TLS over 4 hops"),
@@ -118,7 +116,7 @@ impl Ceilings {
             "ls_10k_cold" | "ls_10k_warm" => {
                 Some((self.get(NAME)?, "opening the names".to_owned()))
             }
-            // Read, sent and hashed by one node, hashed and written by the other.
+            // One node reads, hashes and sends; the other hashes and writes.
             "repair" => {
                 let computed = together(&[(self.get(TLS_DOWN)?, 1.0), (self.get(HASH)?, 2.0)]);
                 let written = self.get(DISK)?;
@@ -180,12 +178,12 @@ impl Ceilings {
     }
 }
 
-/// The rate of work that takes its time from several, each so many times.
+/// The combined rate of sequential stages, each given as (rate, repetitions).
 fn together(parts: &[(f64, f64)]) -> f64 {
     1.0 / parts.iter().map(|(rate, times)| times / rate).sum::<f64>()
 }
 
-/// Measures everything once. `dir` is on the disk that the cluster uses.
+/// Measures every ceiling once. `dir` must be on the cluster's disk.
 pub(super) async fn measure(dir: &Path) -> Result<Vec<Sample>> {
     let threads = available_parallelism().map_or(2, usize::from);
     let mut samples = vec![
@@ -207,7 +205,7 @@ pub(super) async fn measure(dir: &Path) -> Result<Vec<Sample>> {
     Ok(samples)
 }
 
-/// Runs `work` on so many threads at once; seconds until the last is done.
+/// Runs `work` on `threads` threads and returns the elapsed seconds.
 fn on_threads(threads: usize, work: impl Fn() + Sync) -> f64 {
     let began = Instant::now();
     scope(|scope| {
@@ -276,7 +274,7 @@ fn names_on(threads: usize) -> Result<f64> {
     Ok(per_second(threads * NAMES, seconds))
 }
 
-/// MiB/s of one large write, and synced small writes a second.
+/// Returns the sequential write rate in MiB/s, and synced small writes per second.
 fn disk(dir: &Path) -> Result<(f64, f64)> {
     let path = dir.join("disk");
     let block = vec![5; 4 * MIB];
@@ -297,7 +295,7 @@ fn disk(dir: &Path) -> Result<(f64, f64)> {
     Ok((write, sync))
 }
 
-/// Takes chunks and forgets them, and gives always the same ones.
+/// A no-op chunk service: discards uploads and returns fixed data.
 struct Sink(Bytes);
 
 #[tonic::async_trait]
@@ -330,7 +328,7 @@ impl ChunkService for Sink {
 
 type Client = ChunkServiceClient<Channel>;
 
-/// A server with nothing behind it, and a client of it, in this process.
+/// An in-process `Sink` server and its client.
 struct Loopback {
     client: Client,
     block: Bytes,
@@ -367,7 +365,7 @@ impl Loopback {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
             .max_decoding_message_size(MESSAGE_BYTES_MAX);
         let loopback = Self { client, block, stop, serving };
-        // Not the connecting is measured.
+        // Warm up, to exclude connection setup.
         loopback.calls(1, 1).await?;
         Ok(loopback)
     }
@@ -385,7 +383,7 @@ impl Loopback {
         client.get_chunks(pb::GetChunksRequest::default()).await.map(drop)
     }
 
-    /// MiB/s of large messages.
+    /// Throughput of large messages in MiB/s.
     async fn bytes<F>(&self, transfer: fn(Client, Bytes) -> F) -> Result<f64>
     where
         F: Future<Output = Result<(), Status>> + Send + 'static,
@@ -407,7 +405,7 @@ impl Loopback {
         Ok(mib_per_second(MESSAGES * MESSAGE_BYTES, began.elapsed()))
     }
 
-    /// Calls a second, so many at a time.
+    /// Calls per second at the given concurrency.
     async fn calls(&self, count: usize, at_once: usize) -> Result<f64> {
         let began = Instant::now();
         let mut workers = JoinSet::new();

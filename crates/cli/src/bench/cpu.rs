@@ -7,7 +7,7 @@ use rustix::param::clock_ticks_per_second;
 
 use crate::server::dev::Temporary;
 
-/// Whose CPU time is counted.
+/// The role and PID of each process whose CPU time is measured.
 pub(super) struct Processes(Vec<(&'static str, u32)>);
 
 impl Processes {
@@ -26,7 +26,7 @@ impl Processes {
     }
 }
 
-/// What was used since `before`, each times `factor`.
+/// CPU time used by each role since `before`, multiplied by `factor`.
 pub(super) fn since(
     before: &BTreeMap<&'static str, f64>,
     now: &BTreeMap<&'static str, f64>,
@@ -41,7 +41,7 @@ pub(super) fn since(
 fn seconds_of(pid: u32) -> Result<f64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))
         .with_context(|| format!("process {pid} has exited"))?;
-    // The second field is the program's name in parentheses, and may hold anything.
+    // The second field is the command name in parentheses, and may contain any character.
     let fields = text.rsplit(')').next().unwrap_or_default();
     let times: Vec<u64> =
         fields.split_whitespace().skip(11).take(2).filter_map(|it| it.parse().ok()).collect();

@@ -1,5 +1,5 @@
-//! `coffer bench failover`: the leading metadata member is killed, and restarted in order, several times while
-//! clients work. What counts is the longest time in which any client got nothing done.
+//! `coffer bench failover`: repeatedly kills or gracefully restarts the metadata leader under load, and measures the
+//! longest client stall.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,15 +19,15 @@ use crate::bench::{User, path};
 use crate::server::dev::Temporary;
 use crate::ui::output;
 
-/// How long things are left alone between two events, so that each is seen by itself.
+/// Pause between events, so that each is measured in isolation.
 const REST: Duration = Duration::from_secs(5);
-/// How long a member may take to serve that is started again.
+/// Timeout for a restarted member to become ready.
 const SERVES_WITHIN: Duration = Duration::from_secs(120);
-/// How often it is asked who leads while nobody does.
+/// Poll interval while waiting for a leader.
 const ASK_EVERY: Duration = Duration::from_millis(100);
-/// How long nobody may lead.
+/// Timeout for a leader election.
 const LED_WITHIN: Duration = Duration::from_secs(60);
-/// What each client writes at a time.
+/// The content of each file that a client writes.
 const CONTENT: [u8; 512] = [7; 512];
 
 /// `coffer bench failover`
@@ -41,14 +41,13 @@ pub(crate) struct FailoverArgs {
     clients: u32,
 }
 
-/// What happened to a member, in the order in which it is tried.
+/// A leader event, in the order in which they are tested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Event {
-    /// The leader was killed.
     Killed,
-    /// The one that was killed came back.
+    /// The killed member was started again.
     CameBack,
-    /// The leader was told to stop, and was started again at once.
+    /// The leader was stopped gracefully and restarted immediately.
     Restarted,
 }
 
@@ -64,7 +63,7 @@ impl Event {
     }
 }
 
-/// An event, and how long it held clients up.
+/// An event and the longest client stall that it caused.
 struct Seen {
     event: Event,
     stall: Duration,
@@ -73,18 +72,18 @@ struct Seen {
 pub(super) struct Measured {
     clients: u32,
     seen: Vec<Seen>,
-    /// Calls that were answered, over all clients.
+    /// Successful requests, over all clients.
     done: u64,
-    /// Calls that failed in the end.
+    /// Requests that failed after retries.
     failed: u64,
-    /// The longest stall while nothing happened.
+    /// The longest stall in the baseline period, without events.
     quiet: Duration,
 }
 
-/// What clients tell.
+/// Counters shared by all clients.
 #[derive(Default)]
 struct Told {
-    /// Times between two answers to one client, since this was asked last: the longest.
+    /// The longest gap between two responses to one client since the last `take_stall`.
     stall: Duration,
     done: u64,
     failed: u64,
@@ -93,7 +92,7 @@ struct Told {
 #[derive(Default)]
 struct Log {
     told: Mutex<Told>,
-    /// Since when each client has had no answer.
+    /// The time of each client's last response.
     waiting: Mutex<Vec<Instant>>,
     stop: AtomicBool,
 }
@@ -118,7 +117,7 @@ impl Log {
         told.stall = told.stall.max(stall.unwrap_or_default());
     }
 
-    /// The longest stall since this was asked last; those that go on count too.
+    /// Returns and resets the longest stall, including stalls still in progress.
     fn take_stall(&self) -> Duration {
         let going_on = self.waiting().iter().map(Instant::elapsed).max().unwrap_or_default();
         std::mem::take(&mut self.told().stall).max(going_on)
@@ -176,7 +175,7 @@ pub(super) async fn measure(
     Ok(Measured { clients: args.clients, seen, done: told.done, failed: told.failed, quiet })
 }
 
-/// Writes and reads until it is told to stop.
+/// Alternates writes and reads until stopped.
 async fn work(session: Session, number: u32, log: Arc<Log>) -> Result<()> {
     let at = usize::try_from(number)?;
     let mut count = 0u64;

@@ -31,7 +31,6 @@ pub(crate) struct GroupsArgs {
     changes: u32,
 }
 
-/// The results.
 #[derive(Serialize)]
 pub(super) struct Measured {
     changes: u32,

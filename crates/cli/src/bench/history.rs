@@ -1,5 +1,5 @@
-//! `coffer bench history`: what it costs that whatever a path has held is kept. A directory whose files were saved by rename
-//! very often is listed beside one that was just made; and a directory with very many changed files is set back.
+//! `coffer bench history`: the cost of keeping history. Compares listing a directory after many atomic saves with
+//! listing a fresh one, and times restoring a directory with many changed files.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::provision::bootstrap::Role;
 use crate::server::dev::Temporary;
 use crate::ui::output;
 
-/// Those who save, or make files, at a time.
+/// Number of concurrent writers.
 const AT_ONCE: u64 = 64;
-/// How often each directory is listed.
+/// How many times each directory is listed.
 const LISTINGS: usize = 9;
 
 /// `coffer bench history`
@@ -37,15 +37,14 @@ pub(crate) struct HistoryArgs {
     files: u64,
 }
 
-/// What was measured.
 pub(super) struct Measured {
     args: HistoryArgs,
     saved_ms: f64,
     fresh_ms: f64,
-    /// Bytes on the disk of a member for each save, its log included.
+    /// Disk bytes per save on one member, including its log.
     bytes_per_save: u64,
     set_back: Duration,
-    /// What the members logged of all this.
+    /// Audit log totals for the run.
     audited: Audited,
 }
 
@@ -68,7 +67,7 @@ pub(super) async fn measure(
     let bytes_per_save = member_bytes(cluster).saturating_sub(before) / args.saves;
     let (mut saved, mut fresh) = (Vec::new(), Vec::new());
     for number in 0..LISTINGS {
-        // A session that has listed nothing yet.
+        // Use a new session, so that the cache is cold.
         let lister = user.log_in(&format!("lister-{number}")).await?;
         for (name, times) in [("saved", &mut saved), ("fresh", &mut fresh)] {
             let directory = path(&format!("/bench/{name}"))?;
@@ -106,7 +105,7 @@ pub(super) async fn measure(
     Ok(Measured { args, saved_ms, fresh_ms, bytes_per_save, set_back, audited })
 }
 
-/// What the members have on their disks, on average.
+/// Average disk usage of the members.
 fn member_bytes(cluster: &Temporary) -> u64 {
     let members = cluster.processes().into_iter().map(|(name, _)| name);
     let members: Vec<_> = members.filter(|name| name.starts_with(Role::Metadata.name())).collect();
@@ -114,7 +113,7 @@ fn member_bytes(cluster: &Temporary) -> u64 {
     bytes.sum::<u64>() / members.len().max(1) as u64
 }
 
-/// Puts small files under so many names, many at a time.
+/// Creates `files` small files concurrently; the closure maps an index to a path.
 pub(super) async fn fill(
     session: &Session,
     files: u64,
@@ -142,7 +141,8 @@ pub(super) async fn fill(
     Ok(())
 }
 
-/// Saves as editors do: a new file, renamed over the old one. Each has names of its own.
+/// Performs atomic saves as editors do: writes a temporary file and renames it over the target. Writers use disjoint
+/// names.
 async fn save(session: &Session, args: HistoryArgs) -> Result<()> {
     let mut editors = JoinSet::new();
     for editor in 0..AT_ONCE {

@@ -1,6 +1,5 @@
-//! `coffer bench listing`: one directory with very many entries, listed in pages while others create and
-//! delete in it. What is there throughout has to be on exactly one page, and no process may need memory for
-//! the whole directory.
+//! `coffer bench listing`: paginates a very large directory during concurrent creates and deletes. Every entry that
+//! exists throughout must appear exactly once, and no process may hold the whole directory in memory.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -19,13 +18,13 @@ use crate::bench::{User, path};
 use crate::server::dev::Temporary;
 use crate::ui::output;
 
-/// Entries that are made at a time; the engine gathers them into bundles.
+/// Concurrent creates; the engine batches them into bundles.
 const MAKING: u64 = 512;
-/// Those who create and delete in the directory while it is listed.
+/// Tasks that create and delete entries during the listing.
 const CHURNERS: usize = 4;
-/// How often a listing whose moment is gone is begun anew.
+/// Attempts at a listing whose snapshot expires.
 const ATTEMPTS: u32 = 5;
-/// How often it is told how far the filling has come.
+/// Entries created between progress lines.
 const TOLD_EVERY: u64 = 100_000;
 
 /// `coffer bench listing`
@@ -39,13 +38,12 @@ pub(crate) struct ListingArgs {
     page: u32,
 }
 
-/// What was measured.
 pub(super) struct Measured {
     entries: u64,
     fill: Duration,
     list: Duration,
     pages: u64,
-    /// Creations and deletions while it was listed.
+    /// Creates and deletes during the listing.
     changes: u64,
     begun_anew: u32,
     /// Peak resident bytes: before the listing, and at the end.
@@ -113,7 +111,7 @@ fn name_of(number: u64) -> String {
     format!("entry-{number}")
 }
 
-/// Makes the entries through the API, many at a time.
+/// Creates the entries concurrently through the API.
 async fn fill(session: &Session, directory: &RemotePath, entries: u64) -> Result<()> {
     let mut makers = JoinSet::new();
     for first in 0..MAKING.min(entries) {
@@ -137,7 +135,7 @@ async fn fill(session: &Session, directory: &RemotePath, entries: u64) -> Result
     Ok(())
 }
 
-/// Creates and deletes until it is told to stop. Says how many changes that were.
+/// Creates and deletes files until stopped. Returns the number of changes.
 async fn churn(session: Session, number: usize, done: Arc<AtomicBool>) -> Result<u64> {
     let mut changes = 0;
     while !done.load(Ordering::Relaxed) {
@@ -149,8 +147,7 @@ async fn churn(session: Session, number: usize, done: Arc<AtomicBool>) -> Result
     Ok(changes)
 }
 
-/// Lists the directory to its end, one page after the other. Says how many pages that were; an entry that is
-/// lacking, or is there twice, is an error.
+/// Lists all pages and returns their number. Fails on a missing or duplicate entry.
 async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> Result<u64> {
     let mut seen = vec![false; usize::try_from(args.entries)?];
     let (mut pages, mut token) = (0, None::<String>);
@@ -158,7 +155,7 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
         let page = session.list_page(directory, false, args.page, token.as_deref()).await?;
         pages += 1;
         for entry in page.items {
-            // Others come and go.
+            // Skip the churners' entries.
             let Some(number) = entry.name.as_str().strip_prefix("entry-") else { continue };
             let number: usize = number.parse().context("unexpected entry name")?;
             match seen.get_mut(number) {
@@ -177,7 +174,7 @@ async fn list(session: &Session, directory: &RemotePath, args: ListingArgs) -> R
     Ok(pages)
 }
 
-/// The largest resident sizes so far, by process; this one is the client.
+/// Peak resident memory of each process; this process is the client.
 fn memory(cluster: &Temporary) -> Result<Vec<(String, u64)>> {
     let own = ("client".to_owned(), std::process::id());
     let all = [own].into_iter().chain(cluster.processes());

@@ -1,5 +1,5 @@
-//! `coffer bench many`: very many small files. What it costs to make one must not grow with their number, nor
-//! may the memory of any process; and a member that starts again, or on an empty volume, has to be back soon.
+//! `coffer bench many`: creates very many small files. Neither the cost of a create nor any process's memory may grow
+//! with the file count, and a member must recover quickly after a restart or the loss of its volume.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -26,15 +26,15 @@ use crate::provision::bootstrap::Role;
 use crate::server::dev::Temporary;
 use crate::ui::{output, sizes};
 
-/// How often it is looked how far things have come.
+/// Progress poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Parts of the filling that are measured each by itself.
+/// The fill is measured in this many equal parts.
 const PARTS: u64 = 10;
-/// How long a member may take to serve that is started again.
+/// Timeout for a restarted member to become ready.
 const SERVES_WITHIN: Duration = Duration::from_secs(300);
-/// How long a member on an empty volume may take until it counts.
+/// Timeout for a member with an empty volume to become a voter.
 const INSTALLED_WITHIN: Duration = Duration::from_secs(3600);
-/// Those who go on making files while a member gets the state.
+/// Writers that keep running while a member installs the snapshot.
 const MAKING_MEANWHILE: u64 = 4;
 
 /// `coffer bench many`
@@ -57,27 +57,26 @@ pub(crate) struct ManyArgs {
     fill_only: bool,
 }
 
-/// What was measured.
 pub(super) struct Measured {
     args: ManyArgs,
     empty: BTreeMap<String, Process>,
     parts: Vec<Part>,
-    /// What the audit logs tell of the filling: honest work is not denied.
+    /// Audit log totals for the fill. No call should have been denied.
     audited: Audited,
     restarts: Vec<Restart>,
     install: Option<Install>,
 }
 
-/// What a process took at some moment.
+/// A sample of a process's memory and disk usage.
 #[derive(Clone, Copy, Default)]
 struct Process {
     memory: Resident,
     disk_bytes: u64,
 }
 
-/// One part of the filling.
+/// Measurements for one part of the fill.
 struct Part {
-    /// Files there are at its end.
+    /// Total files at the end of this part.
     files: u64,
     rate: f64,
     p50_ms: f64,
@@ -86,7 +85,7 @@ struct Part {
     processes: BTreeMap<String, Process>,
 }
 
-/// A member that was ended and started again.
+/// Timings of a member restart.
 struct Restart {
     member: String,
     signal: &'static str,
@@ -94,18 +93,18 @@ struct Restart {
     served_after: Duration,
 }
 
-/// A member that got the whole state on an empty volume.
+/// Measurements of a snapshot install on an empty volume.
 struct Install {
     member: String,
     sender: String,
-    /// From its start until it had a place.
+    /// Time from its start until it was admitted.
     joined_after: Duration,
-    /// From then on until it counted.
+    /// Time from admission until it became a voter.
     installed_after: Duration,
     disk_bytes: u64,
     receiver_peak: u64,
     sender_peak: u64,
-    /// What others made meanwhile.
+    /// Files created during the install.
     files: u64,
     p99_ms: f64,
     longest_ms: f64,
@@ -136,7 +135,7 @@ pub(super) async fn measure(
     Ok(measured)
 }
 
-/// The making of files, by many at a time.
+/// State shared by the concurrent writers.
 struct Work {
     session: Session,
     root: &'static str,
@@ -164,7 +163,7 @@ impl Work {
         format!("{}/{:06}", self.root, number / self.args.per_directory)
     }
 
-    /// Makes the directories of so many files.
+    /// Creates the directories for `files` files.
     async fn prepare(&self, files: u64) -> Result<()> {
         self.session.mkdir(&path(self.root)?, false).await?;
         let mut number = 0;
@@ -175,7 +174,7 @@ impl Work {
         Ok(())
     }
 
-    /// Makes one file after the other until there are enough, or somebody says stop.
+    /// Creates files until `files` is reached or `stop` is set.
     async fn make(self: Arc<Self>, files: u64) -> Result<()> {
         let mut content = vec![0; usize::try_from(self.args.bytes)?];
         while !self.stop.load(Ordering::Relaxed) {
@@ -199,13 +198,13 @@ impl Work {
         self.made.load(Ordering::Relaxed)
     }
 
-    /// How long each took since this was asked last.
+    /// Returns and clears the recorded latencies.
     fn latencies_ms(&self) -> Vec<f64> {
         std::mem::take(&mut *self.latencies_ms.lock())
     }
 }
 
-/// What every process takes now; the client too.
+/// Current resource usage of every process, including the client.
 fn processes(cluster: &Temporary) -> Result<BTreeMap<String, Process>> {
     let own = ("client".to_owned(), std::process::id());
     let all = [own].into_iter().chain(cluster.processes());
@@ -216,7 +215,7 @@ fn processes(cluster: &Temporary) -> Result<BTreeMap<String, Process>> {
     all.map(of).collect()
 }
 
-/// Makes all files, and looks at every part of them.
+/// Creates all files, sampling at the end of each part.
 async fn fill(work: &Arc<Work>, cluster: &Temporary) -> Result<Vec<Part>> {
     let files = work.args.files;
     output::remark(&format!("creating {files} files of {} bytes", work.args.bytes));
@@ -258,7 +257,7 @@ fn rate(count: u64, time: Duration) -> f64 {
     count / time.as_secs_f64()
 }
 
-/// A member that does not lead, and the one that does.
+/// The names of one follower and of the leader.
 async fn follower(session: &Session, cluster: &Temporary) -> Result<(String, String)> {
     let status = session.status().await?;
     let named = |leads: bool| {
@@ -291,7 +290,7 @@ async fn restart(
     Ok(Restart { member: member.to_owned(), signal: name, ended_after, served_after })
 }
 
-/// Takes a member's volume away and lets it in again by the policy, while others make files.
+/// Wipes a member's volume and lets the replacement policy readmit it, while writers keep running.
 async fn install(
     args: ManyArgs,
     folder: &Path,
@@ -306,7 +305,7 @@ async fn install(
     let sender_pid = pid(cluster, &sender)?;
     cluster.end(&member, Signal::KILL).await?;
     std::fs::remove_dir_all(cluster.dir().join(&member).join("data"))?;
-    // Its silence counts from when it was last heard.
+    // The policy's delay runs from the lost member's last heartbeat.
     cluster.start_again(&member)?;
     forget_peak(sender_pid)?;
     let mut makers = JoinSet::new();
@@ -352,7 +351,7 @@ fn pid(cluster: &Temporary, name: &str) -> Result<u32> {
     Ok(found.with_context(|| format!("{name} is not running"))?.1)
 }
 
-/// Lets who has lost a volume in again, as an administrator would.
+/// Enables automatic replacement of lost servers.
 pub(super) async fn set_policy(folder: &Path, cluster: &Temporary) -> Result<()> {
     let mut command = Command::new(std::env::current_exe()?);
     command
@@ -408,12 +407,12 @@ impl Part {
 }
 
 impl Measured {
-    /// The rate of the last part by that of the first.
+    /// The ratio of the last part's rate to the first's.
     fn steadiness(&self) -> Option<f64> {
         Some(self.parts.last()?.rate / self.parts.first()?.rate)
     }
 
-    /// Bytes each file takes on the disk of one process of a role, on average.
+    /// Average disk bytes per file on one server of `role`.
     fn disk_bytes_per_file(&self, role: Role) -> Option<f64> {
         let last = self.parts.last()?;
         let grown = |(name, process): (&String, &Process)| {

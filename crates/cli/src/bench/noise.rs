@@ -1,4 +1,4 @@
-//! Content that does not compress.
+//! Incompressible test data.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 
 use super::MIB;
 
-/// Bytes that repeat; each mebibyte is made different by its number.
+/// Length of the repeating pattern. Each MiB is made unique by stamping it with its offset.
 const PATTERN_BYTES: usize = 16 * MIB;
 
 pub(super) fn pattern() -> Result<Arc<[u8]>> {
@@ -16,10 +16,10 @@ pub(super) fn pattern() -> Result<Arc<[u8]>> {
     Ok(pattern.into())
 }
 
-/// A stream of so many bytes, of which no two mebibytes are alike.
+/// A stream of `length` bytes in which every MiB is unique.
 pub(super) struct Noise {
     pattern: Arc<[u8]>,
-    /// Tells apart those of one pattern.
+    /// Distinguishes streams that share a pattern.
     stream: u64,
     at: usize,
     length: usize,
@@ -35,7 +35,7 @@ impl Read for Noise {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let from = self.at % self.pattern.len();
         let count = buffer.len().min(self.length - self.at).min(self.pattern.len() - from);
-        // Not past a mebibyte, so that its number can be put at its beginning.
+        // Stop at the next MiB boundary, so that the next read can stamp it.
         let count = count.min(MIB - self.at % MIB);
         buffer[..count].copy_from_slice(&self.pattern[from..from + count]);
         if self.at.is_multiple_of(MIB) && count >= 16 {
@@ -56,9 +56,9 @@ mod tests {
         let pattern: Arc<[u8]> = vec![7; PATTERN_BYTES].into();
         let length = PATTERN_BYTES * 2 + 5;
         let mut bytes = Vec::new();
-        Noise::new(&pattern, 1, length).read_to_end(&mut bytes).expect("it cannot fail");
+        Noise::new(&pattern, 1, length).read_to_end(&mut bytes).expect("reading from memory cannot fail");
         assert_eq!(bytes.len(), length);
-        Noise::new(&pattern, 2, MIB).read_to_end(&mut bytes).expect("it cannot fail");
+        Noise::new(&pattern, 2, MIB).read_to_end(&mut bytes).expect("reading from memory cannot fail");
         let mut slots: Vec<&[u8]> = bytes.chunks(MIB).collect();
         let count = slots.len();
         slots.sort_unstable();

@@ -1,4 +1,4 @@
-//! What the processes of a cluster take, as the system tells it, and whether they serve.
+//! Resource usage, audit log totals and readiness of a cluster's processes.
 
 use std::fs::File;
 use std::io::{BufRead as _, BufReader};
@@ -13,16 +13,15 @@ use coffer_service::process::health::is_ready;
 use tokio::time::{sleep, timeout};
 use tonic::transport::Endpoint;
 
-/// How often it is asked whether a process serves.
+/// Readiness poll interval.
 const ASK_EVERY: Duration = Duration::from_millis(10);
-/// How long one answer may take.
+/// Timeout for one readiness check.
 const ASK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Resident bytes of a process.
 #[derive(Clone, Copy, Default, Debug, PartialEq, Eq)]
 pub(super) struct Resident {
     pub(super) now: u64,
-    /// The most so far.
     pub(super) peak: u64,
 }
 
@@ -39,12 +38,12 @@ pub(super) fn resident(pid: u32) -> Result<Resident> {
     Ok(Resident { now: bytes("VmRSS:")?, peak: bytes("VmHWM:")? })
 }
 
-/// The peak is counted from now on ("clear_refs" in proc(5)).
+/// Resets the peak resident size (`clear_refs` in proc(5)).
 pub(super) fn forget_peak(pid: u32) -> Result<()> {
     Ok(std::fs::write(format!("/proc/{pid}/clear_refs"), "5")?)
 }
 
-/// What a folder takes on the disk, with everything below it. Files may come and go meanwhile.
+/// Recursive disk usage of a directory. Tolerates concurrent changes.
 pub(super) fn disk_bytes(dir: &Path) -> u64 {
     let Ok(entries) = std::fs::read_dir(dir) else { return 0 };
     let of = |entry: std::fs::DirEntry| match entry.metadata() {
@@ -55,7 +54,7 @@ pub(super) fn disk_bytes(dir: &Path) -> u64 {
     entries.flatten().map(of).sum()
 }
 
-/// Calls that the audit logs of a cluster tell of.
+/// Call counts from a cluster's audit logs.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct Audited {
     pub(super) calls: u64,
@@ -68,7 +67,7 @@ impl Audited {
     }
 }
 
-/// Reads the audit logs of all processes that have their folders in `dir`.
+/// Reads the audit log of every process directory in `dir`.
 pub(super) fn audited(dir: &Path) -> Result<Audited> {
     let mut audited = Audited::default();
     for process in std::fs::read_dir(dir)? {
@@ -81,7 +80,7 @@ pub(super) fn audited(dir: &Path) -> Result<Audited> {
     Ok(audited)
 }
 
-/// Waits until the process whose health is served there wants work.
+/// Waits until the health endpoint reports ready.
 pub(super) async fn until_ready(health: SocketAddr) -> Result<()> {
     let channel: Channel = Endpoint::from_shared(format!("http://{health}"))?.connect_lazy().into();
     while !matches!(timeout(ASK_TIMEOUT, is_ready(channel.clone())).await, Ok(Ok(true))) {

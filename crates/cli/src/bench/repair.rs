@@ -1,6 +1,5 @@
-//! `coffer bench repair`: a storage node is killed and loses its volume; a new one takes its place and fetches
-//! everything from the others, while clients work. What counts is how fast it is complete, and how much longer
-//! the clients wait meanwhile.
+//! `coffer bench repair`: kills a storage node and wipes its volume under load. Measures how fast its replacement
+//! fetches the data, and the effect on client latency.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,17 +22,16 @@ use super::{MIB, SMALL_BYTES, User, path};
 use crate::server::dev::Temporary;
 use crate::ui::{output, sizes};
 
-/// The node that is lost.
+/// The node whose volume is wiped.
 const LOST: &str = "storage-3";
-/// Bytes of one of the files that are to be repaired.
+/// Size of each file to repair.
 const FILE_MIB: u32 = 64;
-/// How long clients work before anything happens, to compare with.
+/// Duration of the baseline measurement.
 const QUIET: Duration = Duration::from_secs(10);
-/// How often each client asks for something, whether its last operation is done or not.
+/// Interval between a client's scheduled operations, regardless of how long they take.
 const WORK_EVERY: Duration = Duration::from_millis(50);
-/// How often the cluster is asked how far the new node is.
+/// Repair progress poll interval.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// How long the repair may take.
 const DONE_WITHIN: Duration = Duration::from_secs(3600);
 
 /// `coffer bench repair`
@@ -47,20 +45,19 @@ pub(crate) struct RepairArgs {
     clients: u32,
 }
 
-/// What was measured.
 pub(super) struct Measured {
     /// Bytes the new node has fetched.
     bytes: u64,
-    /// From its first byte to its last.
+    /// Time from the first fetched byte to the last.
     took: Duration,
-    /// From the loss until everything has three copies again; the wait that the policy asks for is part of it.
+    /// Time from the loss until full redundancy, including the replacement policy's delay.
     until_green: Duration,
     ceiling: Option<(f64, String)>,
     before: Vec<f64>,
     during: Vec<f64>,
 }
 
-/// How long the clients' operations took, in milliseconds.
+/// Foreground client load and its latencies in milliseconds.
 #[derive(Default)]
 struct Foreground {
     latencies: Mutex<Vec<f64>>,
@@ -79,7 +76,7 @@ impl Foreground {
         let mut turn = interval(WORK_EVERY);
         while !self.stop.load(Ordering::Relaxed) {
             let file = path(&format!("/bench/small/{client}-{}", number / 2))?;
-            // What was due counts from when it was.
+            // Measure from the scheduled time, to avoid coordinated omission.
             let began = turn.tick().await;
             let done = if number.is_multiple_of(2) {
                 session.put_bytes(&content, &file, &PutOptions::standard()).await.map(drop)
@@ -146,8 +143,8 @@ async fn fill(session: &Session, mib: u32) -> Result<()> {
     Ok(())
 }
 
-/// Lets a node lose its volume, and waits until the one in its place is complete. Gives what that one has
-/// fetched, and in what time.
+/// Wipes a node's volume and waits until its replacement is fully repaired. Returns the bytes fetched and the time
+/// taken.
 async fn replace(cluster: &mut Temporary, session: &Session) -> Result<(u64, Duration)> {
     let id_of = |cluster: &Temporary| {
         let found = cluster.founded.processes.iter().find(|process| process.name == LOST);

@@ -1,5 +1,5 @@
-//! `coffer bench sharing`: how long it takes to share a directory of very many files with some people, and to take one of them
-//! off the list again. No content moves, whatever the directory holds.
+//! `coffer bench sharing`: times sharing a large directory with several users and revoking one of them. Neither
+//! rewrites file content.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -26,14 +26,13 @@ pub(crate) struct SharingArgs {
     people: u32,
 }
 
-/// What was measured.
 pub(super) struct Measured {
     args: SharingArgs,
-    /// All of them, one after the other.
+    /// Time to grant access to all users, sequentially.
     shared: Duration,
-    /// One of them.
+    /// Time to revoke one user.
     taken_back: Duration,
-    /// The first change of a file afterwards, for which keys are renewed.
+    /// Time of the first write after the revocation, which rotates keys.
     next_write: Duration,
 }
 

@@ -1,11 +1,11 @@
-//! What was measured, as a table for people and as JSON for programs.
+//! Benchmark results: aggregation, text tables, JSON and comparison.
 
 use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// What CPU time is counted by.
+/// The unit in which CPU time is reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CpuUnit {
     SecondsPerGib,
@@ -21,23 +21,23 @@ impl CpuUnit {
     }
 }
 
-/// One kind of work, in all runs.
+/// One workload's measurements across all runs.
 #[derive(Debug)]
 pub(super) struct Row {
     pub(super) work: &'static str,
     unit: &'static str,
     cpu_unit: CpuUnit,
-    /// One value a run.
+    /// One rate per run.
     pub(super) rates: Vec<f64>,
-    /// Every single operation, in milliseconds.
+    /// The latency of every operation, in milliseconds.
     pub(super) latencies: Vec<f64>,
-    /// One value a run, by role.
+    /// CPU time by role, one entry per run.
     cpu: Vec<BTreeMap<&'static str, f64>>,
-    /// The rate that the machine could do at best, and of what that is made.
+    /// The hardware limit for this workload and a description of its bottleneck.
     ceiling: Option<(f64, String)>,
 }
 
-/// The value below which this share of all values lies.
+/// The nearest-rank quantile; `share` is between 0 and 1.
 pub(super) fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -50,7 +50,7 @@ pub(super) fn median(values: &[f64]) -> Option<f64> {
     quantile(values, 0.5)
 }
 
-/// A row as it is written and read again.
+/// The serialised summary of a `Row`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(super) struct Written {
     pub(super) work: String,
@@ -117,7 +117,7 @@ impl Row {
         })
     }
 
-    /// Adds a run.
+    /// Records one run.
     pub(super) fn add(&mut self, rate: f64, cpu: BTreeMap<&'static str, f64>) {
         self.rates.push(rate);
         self.cpu.push(cpu);
@@ -150,7 +150,7 @@ impl Table {
         &mut self.0[at]
     }
 
-    /// Tells every row the best rate there could be.
+    /// Sets each row's hardware limit.
     pub(super) fn set_ceilings(&mut self, ceiling: impl Fn(&str) -> Option<(f64, String)>) {
         for row in &mut self.0 {
             row.ceiling = ceiling(row.work);
@@ -171,7 +171,7 @@ fn number(value: Option<f64>) -> String {
     }
 }
 
-/// The table, a line a row.
+/// Formats the results as a table.
 pub(super) fn text(rows: &[Written]) -> String {
     let mut text = format!(
         "{:<18} {:>9} {:>9} {:>9} {:<9} {:>8} {:>8} {:>8} {:>8}  {:>13}  ceiling of this run",
@@ -210,7 +210,7 @@ pub(super) fn text(rows: &[Written]) -> String {
     text
 }
 
-/// Where CPU time went, a line a row.
+/// Formats each workload's CPU time by role.
 pub(super) fn text_of_roles(rows: &[Written]) -> String {
     let mut text = String::from("CPU by role:");
     for row in rows.iter().filter(|row| !row.cpu_by_role.is_empty()) {
@@ -222,7 +222,7 @@ pub(super) fn text_of_roles(rows: &[Written]) -> String {
     text
 }
 
-/// A file with results, as `--out` writes it.
+/// Parses a result file written by `--out`.
 pub(super) fn read(text: &str) -> Result<Vec<Written>> {
     #[derive(Deserialize)]
     struct File {
@@ -232,7 +232,7 @@ pub(super) fn read(text: &str) -> Result<Vec<Written>> {
     Ok(file.results)
 }
 
-/// What changed from one set of results to another.
+/// Formats the differences between two sets of results.
 pub(super) fn compare(before: &[Written], after: &[Written]) -> String {
     let change = |before: Option<f64>, after: Option<f64>| match (before, after) {
         (Some(before), Some(after)) if before > 0.0 => {

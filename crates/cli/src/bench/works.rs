@@ -1,4 +1,4 @@
-//! The kinds of work that are measured, one after the other, on a cluster that is fresh.
+//! The default workloads, run in sequence on a fresh cluster.
 
 use std::io;
 use std::path::Path;
@@ -18,33 +18,32 @@ use super::table::{CpuUnit, Table};
 use super::{BenchArgs, MIB, SMALL_BYTES, User, path};
 use crate::ui::output;
 
-/// A stream of a file's content, for several at once.
+/// Numbers of concurrent streams in the large-file workloads.
 const STREAMS: [u32; 2] = [4, 16];
-/// Entries of the directory that is listed.
+/// Entries in the directory that is listed.
 const LISTED: u32 = 10_000;
-/// Of mixed operations, one in so many creates; the others read.
+/// In the mixed workload, one operation in this many is a create; the rest are reads.
 const ONE_CREATES_OF: u32 = 4;
-/// Bytes of the smallest and the largest file of the tree.
+/// Minimum and maximum file size in the tree workload.
 const TREE_BYTES: (usize, usize) = (1 << 10, 64 << 10);
-/// The same for the tree that is synchronised. Only its metadata is compared.
+/// Minimum and maximum file size in the sync workload, which compares only metadata.
 const SYNCED_BYTES: (usize, usize) = (1, 256);
-/// Files of the tree that share a directory.
 const TREE_FILES_PER_DIRECTORY: u32 = 100;
 
-/// One run of everything that was asked for.
+/// One run of the selected workloads.
 pub(super) struct Works<'a> {
     pub(super) args: &'a BenchArgs,
     pub(super) folder: &'a Path,
     pub(super) user: &'a User,
     pub(super) session: Session,
-    /// The same, but that chunks go through the gateway.
+    /// A session that routes chunks through the gateway.
     pub(super) by_gateway: Session,
     pub(super) processes: Processes,
     pub(super) pattern: &'a Arc<[u8]>,
     pub(super) table: &'a mut Table,
 }
 
-/// How a kind of work is measured.
+/// A workload's name and units.
 struct Counted {
     work: &'static str,
     unit: &'static str,
@@ -99,7 +98,7 @@ impl Works<'_> {
                 .any(|only| works.iter().any(|it| it.starts_with(only) || only.starts_with(it)))
     }
 
-    /// Measures some work that has `amount` mebibytes or operations.
+    /// Times `work`, whose size is `amount` MiB or operations, and records the result.
     async fn measure(
         &mut self,
         counted: &Counted,
@@ -126,7 +125,7 @@ impl Works<'_> {
         let (own, by_gateway) = (self.session.clone(), self.by_gateway.clone());
         self.streams(&own, "put_large", "get_large", 1, bytes).await?;
         self.streams(&by_gateway, "put_large_gateway", "get_large_gateway", 1, bytes).await?;
-        // The same bytes for all streams together, so that the disk does not fill up.
+        // Keep the total size independent of the stream count, so that the disk does not fill up.
         let names = [("put_large_4", "get_large_4"), ("put_large_16", "get_large_16")];
         for (streams, (put, get)) in STREAMS.into_iter().zip(names) {
             let each = bytes / 4 / usize::try_from(streams)?;
@@ -135,7 +134,7 @@ impl Works<'_> {
         Ok(())
     }
 
-    /// Puts so many files at once, and gets them back.
+    /// Uploads `streams` files concurrently, then downloads them.
     async fn streams(
         &mut self,
         by: &Session,
@@ -201,7 +200,7 @@ impl Works<'_> {
         self.names().await
     }
 
-    /// Operations on names, 16 at a time.
+    /// Measures stat, rename and delete at concurrency 16.
     async fn names(&mut self) -> Result<()> {
         let count = self.operations(16);
         let session = self.session.clone();
@@ -234,7 +233,7 @@ impl Works<'_> {
         self.measure(&Counted::operations("delete"), f64::from(count), deletes).await
     }
 
-    /// Of an operation, so many in one run: few where each waits for the one before.
+    /// Operations per run: fewer at low concurrency.
     fn operations(&self, at_once: u32) -> u32 {
         match at_once {
             1 => self.args.operations.div_ceil(20),
@@ -256,7 +255,7 @@ impl Works<'_> {
             }
         })
         .await?;
-        // Somebody who has seen nothing of it yet.
+        // Use a new session, so that the cache is cold.
         let session = self.user.log_in("lister").await?;
         for work in ["ls_10k_cold", "ls_10k_warm"] {
             let list = async {
@@ -298,7 +297,7 @@ impl Works<'_> {
         self.measure(&Counted::files("tree_get"), f64::from(count), get).await
     }
 
-    /// `sync` of a tree that has not changed, beside a walk of the local tree alone.
+    /// Compares `sync` of an unchanged tree with a walk of the local tree.
     async fn sync(&mut self) -> Result<()> {
         let (local, remote) = (self.folder.join("synced"), path("/bench/synced")?);
         let count = self.args.tree_files;
@@ -343,7 +342,7 @@ fn milliseconds(took: Duration) -> f64 {
     took.as_secs_f64() * 1000.0
 }
 
-/// Does something `count` times, so many at once, and gives how long each took, in milliseconds.
+/// Runs `operation` `count` times with bounded concurrency, and returns each latency in milliseconds.
 pub(super) async fn each<F>(
     count: u32,
     at_once: u32,
@@ -407,7 +406,7 @@ async fn read_small(session: Session, name: String) -> Result<()> {
     Ok(())
 }
 
-/// Makes files of `least` to `most` bytes, all lengths as often.
+/// Creates a local tree of files with sizes spread evenly over the given range.
 fn plant_tree(
     root: &Path,
     files: u32,
@@ -419,7 +418,7 @@ fn plant_tree(
         if number.is_multiple_of(TREE_FILES_PER_DIRECTORY) {
             std::fs::create_dir_all(&folder)?;
         }
-        // A multiplier without a common factor goes through all lengths before one comes again.
+        // A prime multiplier visits every size before repeating one.
         let bytes = least + (usize::try_from(number)? * 7919) % (most - least + 1);
         let mut noise = Noise::new(pattern, u64::from(number), bytes);
         let mut file = std::fs::File::create(folder.join(number.to_string()))?;
@@ -428,7 +427,7 @@ fn plant_tree(
     Ok(())
 }
 
-/// The mean number of bytes of a file of the tree.
+/// The mean file size of the tree workload, in MiB.
 pub(super) fn tree_mib_per_file() -> f64 {
     mebibytes(TREE_BYTES.0 + TREE_BYTES.1) / 2.0
 }

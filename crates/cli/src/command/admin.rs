@@ -1,8 +1,7 @@
-//! What operators change: storage nodes, members, administrators, the layout, retention, quotas and
-//! invites. Each is a record that administrators sign on their own machines.
+//! Administrative commands: storage nodes, members, administrators, the layout, retention, quotas and invites. Every
+//! change is a record that administrators sign on their own machines.
 //!
-//! Here is what the commands share: who signs, and how a signed record gets to the cluster. The commands
-//! are in the modules below.
+//! This module loads the administrator key, and signs and submits proposals. The commands are in its submodules.
 
 mod accept;
 mod administrators;
@@ -92,7 +91,7 @@ pub(crate) enum VolumeRole {
     Metadata,
 }
 
-/// Prepares a volume and says who it is.
+/// Initialises a volume and prints its ID and public key.
 pub(crate) fn volume(global: &Global, role: VolumeRole, dir: &Path) -> Result<()> {
     let (id, key) = match role {
         VolumeRole::Storage => {
@@ -114,12 +113,12 @@ pub(crate) fn volume(global: &Global, role: VolumeRole, dir: &Path) -> Result<()
     Ok(())
 }
 
-/// An operator with a key.
+/// An administrator's key and connection to the cluster.
 pub(crate) struct Operator<'a> {
     global: &'a Global,
-    /// The folder of a `coffer dev` cluster.
+    /// The directory of a `coffer dev` cluster.
     pub(crate) dir: Option<PathBuf>,
-    /// The folder of a cluster over several machines.
+    /// The directory of a multi-machine cluster, from `coffer cluster init`.
     machines: Option<PathBuf>,
     key: ProcessKey,
     pub(crate) cluster: Administration,
@@ -127,7 +126,7 @@ pub(crate) struct Operator<'a> {
 }
 
 impl<'a> Operator<'a> {
-    /// With the key in `admin`.
+    /// Connects with the key in the directory `admin`.
     pub(crate) async fn with_admin(
         global: &'a Global,
         admin: PathBuf,
@@ -153,7 +152,7 @@ impl<'a> Operator<'a> {
                  key directory"
             );
         };
-        // Whoever names the folder of a whole cluster means the key in it.
+        // Accept a cluster directory in place of the key directory inside it.
         let within = secret.join("secret");
         let secret = if within.join("identity").exists() { within } else { secret };
         if !secret.join("identity").exists() {
@@ -173,17 +172,16 @@ impl<'a> Operator<'a> {
         Ok(Self { global, dir, machines, key, cluster, sign_to: None })
     }
 
-    /// The administrator's key.
     pub(crate) const fn key(&self) -> &ProcessKey {
         &self.key
     }
 
-    /// Lines of the cluster's audit log, of everybody.
+    /// Queries the audit log across all users.
     pub(crate) async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>> {
         Ok(self.cluster.audit_events(&self.key, query).await?)
     }
 
-    /// Users and groups after a name, with what they use.
+    /// Lists users and groups with their usage, starting after the name `after`.
     pub(crate) async fn users(&self, after: &str) -> Result<Vec<RegisteredUser>, ClientError> {
         self.cluster.users(after, &self.key).await
     }
@@ -193,7 +191,7 @@ impl<'a> Operator<'a> {
         Ok(Some((dir.clone(), bootstrap::load(dir)?)))
     }
 
-    /// The id that `text` means: the beginning of one, or the name of a process or of its machine.
+    /// Resolves an ID prefix, a process name or a machine name to a server ID.
     fn resolve<'i>(
         &self,
         text: &str,
@@ -233,13 +231,13 @@ impl<'a> Operator<'a> {
         Ok(self.resolve(text, Role::Metadata, members)?.parse()?)
     }
 
-    /// Signs the descriptor that `change` makes of the one in force, and puts it in force; if others have
-    /// to sign it as well, this ends in [`Waits`].
+    /// Applies `change` to the current descriptor, then signs and submits the result. Returns [`Waits`] if more
+    /// signatures are needed.
     pub(crate) async fn change(&mut self, change: impl FnOnce(&mut Descriptor)) -> Result<()> {
         self.carry(self.cluster.propose_descriptor(change)).await
     }
 
-    /// As [`Self::change`], for an order; `user` is whose home it names.
+    /// Like [`Self::change`], for an order. `user` owns the home that the order applies to.
     async fn order(&mut self, what: Decision, user: Option<&UserName>) -> Result<()> {
         let proposal = self.cluster.propose_order(what, user).await?;
         self.carry(proposal).await
@@ -261,7 +259,7 @@ impl<'a> Operator<'a> {
         Err(waits(&review, file).into())
     }
 
-    /// A process for the cluster's folder. `coffer dev` starts it once the descriptor names it.
+    /// Creates a new server in the cluster directory. `coffer dev` starts it once the descriptor lists it.
     fn make(&self, role: Role) -> Result<bootstrap::Made> {
         let Some(dir) = &self.dir else {
             bail!(
@@ -272,7 +270,7 @@ impl<'a> Operator<'a> {
         bootstrap::make(dir, role)
     }
 
-    /// What `coffer found --add` has made for the machine of this name.
+    /// The servers that `coffer cluster add-machine` created for `machine`.
     fn added(&self, machine: &str) -> Result<Added> {
         let Some(dir) = &self.machines else {
             bail!(
@@ -306,7 +304,7 @@ pub(crate) fn report_affected(Affected { shared_by, groups_without_admin }: &Aff
     }
 }
 
-/// Brings the folder of a `coffer dev` cluster in line with the descriptor.
+/// Updates a `coffer dev` cluster directory to match the descriptor.
 fn settle(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
     match dir {
         Some(dir) if !Record::is_in(dir) => {
@@ -316,7 +314,7 @@ fn settle(dir: Option<&Path>, cluster: &Administration) -> Result<()> {
     }
 }
 
-/// The name of a proposal's file, where none was given.
+/// The default file name for a proposal.
 fn file_of(review: &Review) -> PathBuf {
     match &review.proposed {
         Proposed::Descriptor(next) => format!("descriptor-{}.proposal", next.number),
@@ -329,7 +327,7 @@ fn waits(review: &Review, file: PathBuf) -> Waits {
     Waits { signed: review.signed_by.len(), quorum: review.quorum, file }
 }
 
-/// Writes a proposal where nothing is yet: another one is not lost by it.
+/// Writes a proposal without overwriting an existing file.
 fn write_new(path: &Path, bytes: &[u8]) -> Result<()> {
     let written = File::create_new(path).and_then(|mut file| {
         file.write_all(bytes)?;
@@ -347,7 +345,7 @@ fn read_proposal(path: &Path) -> Result<Proposal> {
     let unreadable = || format!("cannot read {}", path.display());
     let file = File::open(path).with_context(unreadable)?;
     let mut bytes = Vec::new();
-    // One byte more than there may be, so that a longer file is noticed.
+    // Read one byte past the limit, to detect an oversized file.
     let most = u64::try_from(PROPOSAL_BYTES_MAX).unwrap_or(u64::MAX).saturating_add(1);
     file.take(most).read_to_end(&mut bytes).with_context(unreadable)?;
     Ok(Proposal::from_bytes(&bytes).map_err(ClientError::from)?)

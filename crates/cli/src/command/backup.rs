@@ -27,7 +27,7 @@ use crate::server::roles::LogOutput;
 use crate::ui::exit::Partial;
 use crate::ui::output::{self, log_time_text, size_text};
 
-/// Each new set is a whole copy of the metadata.
+/// Minimum for `--keep`, because each new set is a full copy of the metadata.
 const KEEP_MIN: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Args)]
@@ -123,7 +123,7 @@ impl BackupArgs {
                     role: ROLE,
                     instance: None,
                 });
-                // One run reports at its end, and cron mails whatever else it prints.
+                // A single run logs only warnings by default, because cron emails all output.
                 let filter =
                     if self.follow || logging.log != "info" { &logging.log } else { "warn" };
                 let telemetry = telemetry::init(self.output.format(), filter, otlp.as_ref())?;

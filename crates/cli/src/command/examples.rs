@@ -1,8 +1,8 @@
-//! An example or two for each command that people type, shown below its options.
+//! Usage examples, shown below each command's options in its help.
 
 use clap::Command;
 
-/// The command, and lines that somebody may type.
+/// Pairs of a command path and its example command lines.
 const EXAMPLES: &[(&str, &[&str])] = &[
     ("register", &["coffer register alice", "coffer register bob --invite 5f0c…"]),
     ("login", &["coffer login alice", "coffer --session work login alice"]),
@@ -187,7 +187,7 @@ mod tests {
     use super::*;
     use crate::command::Cli;
 
-    /// Goal: what the help shows can be typed. Method: each example is parsed, up to a pipe.
+    /// Of a pipeline, only the last command is parsed.
     #[test]
     fn examples_are_commands() {
         for (path, lines) in EXAMPLES {

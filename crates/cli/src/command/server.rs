@@ -51,7 +51,7 @@ impl ServerCommand {
         }
     }
 
-    /// Whether it serves others until it is stopped, or measures such servers.
+    /// Whether the command runs or benchmarks servers.
     pub(crate) const fn is_server(&self) -> bool {
         !matches!(self, Self::ClusterSecrets(_))
     }

@@ -26,7 +26,7 @@ pub(crate) struct StayLoggedIn {
 }
 
 impl StayLoggedIn {
-    /// Fails now, and not hours later, if the password is wrong.
+    /// Checks the password up front, rather than hours later at the first renewal.
     pub(crate) async fn check(&self, console: &Console, session: &Session) -> Result<()> {
         let Some(args) = self.password() else { return Ok(()) };
         let engine = engine(console, session)?;
@@ -106,13 +106,13 @@ impl StayLoggedIn {
 }
 
 async fn renew(console: &Console, session: &Session, args: &PasswordArgs) -> Result<()> {
-    // A revoked login is not renewed. One that expired during a suspend is.
+    // Never renew a revoked login, but do renew one that expired while the machine was suspended.
     if session.time_left_ms() > 0 {
         session.check_login().await?;
     }
     let engine = engine(console, session)?;
     let password = password::read_of(args, &engine, session.name()).await?;
-    // The next check adopts it, as do other commands of this user.
+    // The next poll adopts the saved session, as do the user's other commands.
     Ok(console.file()?.save(&engine.login(session.name(), &password).await?)?)
 }
 

@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 const INPUT_EVERY: Duration = Duration::from_millis(200);
 
-/// A console that is listening.
+/// A running web console.
 pub(crate) struct WebConsole {
     files: Arc<Files>,
     address: SocketAddr,
@@ -60,7 +60,7 @@ impl WebConsole {
         }
     }
 
-    /// Saves the cluster state that was verified.
+    /// Saves the verified cluster state.
     pub(crate) async fn stop(self) {
         self.files.save_state().await;
     }

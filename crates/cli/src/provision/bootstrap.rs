@@ -1,12 +1,12 @@
-//! Founding a cluster on one machine: identities, certificates, the first descriptor and layout,
-//! and a configuration file for each process.
+//! Bootstraps a single-machine cluster: identities, certificates, the first descriptor and layout, and a configuration
+//! file for each server.
 //!
 //! ```text
-//! <dir>/cluster.json            what there is; written last: a folder without it is founded anew
-//! <dir>/descriptor  layout      the signed records of the cluster
-//! <dir>/ca.pem                  what clients trust at first contact
-//! <dir>/secret/                 the administrator's key, the authority's key, the login seed
-//! <dir>/<process>/config.toml   and tls/, data/, log; process.json of one that came later
+//! <dir>/cluster.json            the server list; written last, so a directory without it is bootstrapped again
+//! <dir>/descriptor  layout      the cluster's signed records
+//! <dir>/ca.pem                  the CA that clients trust at first contact
+//! <dir>/secret/                 the administrator key, the CA key and the OPAQUE setup
+//! <dir>/<process>/config.toml   with tls/, data/ and log; process.json if added after bootstrap
 //! ```
 
 use std::io::ErrorKind;
@@ -32,18 +32,17 @@ use zeroize::Zeroizing;
 use crate::provision::ports::reserve;
 
 pub(crate) const CLUSTER_FILE: &str = "cluster.json";
-/// What `coffer found` made, written last.
+/// The record of a multi-machine cluster; `coffer cluster init` writes it last.
 pub(crate) const MACHINES_FILE: &str = "founded.json";
 /// The signed first layout.
 pub(crate) const LAYOUT_FILE: &str = "layout";
-/// The secrets for login, the same on all members.
+/// The OPAQUE server setup, identical on all members.
 pub(crate) const OPAQUE_FILE: &str = "opaque.setup";
-/// What [`Process`] a folder is of, for one that was made after the cluster.
+/// The serialised [`Process`] of a server that was added after bootstrap.
 const PROCESS_FILE: &str = "process.json";
-/// The version of the folder's shape.
+/// Format version of the cluster directory.
 pub(crate) const VERSION: u32 = 1;
 
-/// What a process of the cluster is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
@@ -64,41 +63,39 @@ impl Role {
     }
 }
 
-/// One process of the cluster.
+/// One server of the cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Process {
-    /// `metadata-1`, `storage-3`, `gateway`: also its folder.
+    /// Such as `metadata-1`, `storage-3` or `gateway`; also the name of its directory.
     pub(crate) name: String,
     pub(crate) role: Role,
-    /// Where it listens.
+    /// Listen address.
     pub(crate) address: SocketAddr,
-    /// Its id in hexadecimal, as `coffer status` shows it.
+    /// Server ID in hex, as shown by `coffer status`.
     pub(crate) id: String,
-    /// Where it serves health and metrics.
+    /// Address of the health and metrics endpoint.
     #[serde(default)]
     pub(crate) health: Option<SocketAddr>,
-    /// Where a storage node takes calls of clients.
+    /// A storage node's client port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) clients: Option<SocketAddr>,
 }
 
-/// A founded cluster.
+/// The contents of `cluster.json`: the cluster ID and its servers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Founded {
     pub(crate) version: u32,
-    /// The cluster's id.
     pub(crate) cluster: String,
     pub(crate) processes: Vec<Process>,
 }
 
 impl Founded {
-    /// The gateway's address.
     pub(crate) fn gateway(&self) -> Option<SocketAddr> {
         self.processes.iter().find(|it| it.role == Role::Gateway).map(|it| it.address)
     }
 }
 
-/// Takes up the cluster in `dir`.
+/// Reads `cluster.json` from `dir`.
 pub(crate) fn load(dir: &Path) -> Result<Founded> {
     let path = dir.join(CLUSTER_FILE);
     let text = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -119,18 +116,17 @@ pub(crate) fn save(dir: &Path, founded: &Founded) -> Result<()> {
     Ok(write_atomically(&dir.join(CLUSTER_FILE), &text, PRIVATE_FILE)?)
 }
 
-/// A process whose files are there, and that is not listed yet: [`settle`] does that.
+/// A server whose files exist, but which [`settle`] has not yet listed.
 pub(crate) struct Made {
     pub(crate) process: Process,
     pub(crate) key: PublicKey,
 }
 
-/// Makes volume, certificate and configuration of one more process. It runs once it is listed, which is
-/// when the descriptor names it.
+/// Creates the volume, certificate and configuration of an additional server. It starts once the descriptor lists it.
 pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
     let founded = load(dir)?;
     let stem = role.name();
-    // A name is never used twice: the folder of one that was taken out may still be there.
+    // Never reuse a name: a removed server's directory may still exist.
     let name = (1u32..)
         .map(|number| format!("{stem}-{number}"))
         .find(|name| {
@@ -164,15 +160,15 @@ pub(crate) fn make(dir: &Path, role: Role) -> Result<Made> {
     Ok(Made { process, key })
 }
 
-/// Where the join token of a `coffer dev` cluster is, if it has a policy.
+/// The path of a `coffer dev` cluster's join token, which exists only with a replacement policy.
 pub(crate) fn token_file(dir: &Path) -> PathBuf {
     dir.join("secret/join-token")
 }
 
-/// Brings the folder in line with a descriptor: processes that were made here and that it names are listed,
-/// so that `coffer dev` starts them; those that it names no more are taken off the list, and stop.
+/// Updates the server list to match `descriptor`, so that `coffer dev` starts the added servers and stops the removed
+/// ones.
 pub(crate) fn settle(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]) -> Result<()> {
-    // New processes of this folder are given the descriptors along with the first one.
+    // New servers need the whole descriptor chain.
     write_atomically(&successors_file(dir), &encode(&successors.to_vec()), PRIVATE_FILE)?;
     let named = |process: &Process| match process.role {
         Role::Metadata => descriptor.members.iter().any(|it| it.id.to_string() == process.id),
@@ -194,7 +190,7 @@ pub(crate) fn settle(dir: &Path, descriptor: &Descriptor, successors: &[Vec<u8>]
     save(dir, &founded)
 }
 
-/// The processes that were made in this folder after it was founded, by name.
+/// The servers created after bootstrap, sorted by name.
 fn made_in(dir: &Path) -> Result<Vec<Process>> {
     let mut made = Vec::new();
     for entry in std::fs::read_dir(dir)? {
@@ -216,30 +212,29 @@ fn made_in(dir: &Path) -> Result<Vec<Process>> {
     Ok(made)
 }
 
-/// The file of the descriptors after the first.
+/// The path of the descriptors that follow the first.
 pub(crate) fn successors_file(dir: &Path) -> PathBuf {
     dir.join("successors")
 }
 
-/// The signed descriptor's file.
+/// The path of the first descriptor.
 pub(crate) fn descriptor_file(dir: &Path) -> PathBuf {
     dir.join("descriptor")
 }
 
-/// The certificate clients trust at first contact.
+/// The path of the CA certificate that clients trust at first contact.
 pub(crate) fn authority_file(dir: &Path) -> PathBuf {
     dir.join("ca.pem")
 }
 
-/// A gateway has no volume: its id is made up.
+/// Generates a random gateway ID, since a gateway has no volume.
 pub(crate) fn new_gateway() -> Result<ProcessId> {
     let mut id = [0; 16];
     getrandom::fill(&mut id).context("cannot get random bytes from the operating system")?;
     Ok(ProcessId::new("gateway", id)?)
 }
 
-/// What founding takes: the administrator's key, the authority and the secrets for login, in
-/// `<dir>/secret`.
+/// The secrets needed for bootstrap, stored in `<dir>/secret`: the administrator key, the CA and the OPAQUE setup.
 pub(crate) struct Founder {
     dir: PathBuf,
     administrator: ProcessIdentity,
@@ -248,7 +243,7 @@ pub(crate) struct Founder {
 }
 
 impl Founder {
-    /// Makes the secrets, and `ca.pem` for everybody.
+    /// Creates the secrets and the public `ca.pem`.
     pub(crate) fn new(dir: &Path) -> Result<Self> {
         create_private_dir(dir).with_context(|| format!("cannot create {}", dir.display()))?;
         let secret = dir.join("secret");
@@ -278,7 +273,7 @@ impl Founder {
     }
 }
 
-/// The id a process's certificate has to carry: the one on its volume.
+/// The process ID on a server's volume, which its certificate must contain.
 pub(crate) fn calling_process(dir: &Path, name: &str, role: Role) -> Result<ProcessId> {
     let identity = ProcessIdentity::load_or_create(&data_dir(dir, name), role.name(), None)?;
     Ok(identity.process_id().clone())
@@ -296,7 +291,7 @@ fn audit_file(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("audit.jsonl")
 }
 
-/// A path in a configuration: as seen from the folder of a process, so that all of it can be moved.
+/// Formats a path as a TOML string, relative to a server's directory so that the cluster directory can be moved.
 pub(crate) fn quoted(dir: &Path, path: &Path) -> String {
     let path = match path.strip_prefix(dir) {
         Ok(below) => Path::new("..").join(below),
@@ -305,7 +300,7 @@ pub(crate) fn quoted(dir: &Path, path: &Path) -> String {
     toml::Value::String(path.display().to_string()).to_string()
 }
 
-/// `is_later` is for a process that the first descriptor does not name.
+/// Generates a server's configuration. `is_later` means that it is not in the first descriptor.
 pub(crate) fn config_text(
     dir: &Path,
     process: &Process,

@@ -1,14 +1,14 @@
-//! `coffer cluster init`: the folders of a cluster that runs on several machines, made in one place by whoever will
-//! be its administrator; later its new certificates, and the folders of machines that are added.
+//! `coffer cluster init`, `renew-certs` and `add-machine`: generates the directories of a multi-machine cluster on the
+//! administrator's machine.
 //!
 //! ```text
-//! <dir>/descriptor  layout  ca.pem    the signed records of the cluster, and what clients trust
-//! <dir>/founded.json                  where it was founded, and what was added
-//! <dir>/secret/                       the administrator's key, the authority's key, the login seed: stays
-//! <dir>/certificates/<machine>/       the present certificates of a machine, laid out like its folder
-//! <dir>/<machine>/                    goes to that machine, once, to wherever it is to be
+//! <dir>/descriptor  layout  ca.pem    the cluster's signed records, and the CA that clients trust
+//! <dir>/founded.json                  the bootstrap settings, and the machines added since
+//! <dir>/secret/                       the administrator key, CA key and OPAQUE setup; stays here
+//! <dir>/certificates/<machine>/       a machine's current certificates, laid out like its directory
+//! <dir>/<machine>/                    copied to that machine once, at any path
 //!     descriptor  layout  ca.pem
-//!     metadata/  storage/  gateway/   config.toml and tls/ of each server, and the volume in data/
+//!     metadata/  storage/  gateway/   each server's config.toml, tls/ and volume in data/
 //! ```
 
 pub(crate) mod certificates;
@@ -36,14 +36,13 @@ use crate::provision::machines::record::{PORT, Record};
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// The most machines of a new cluster; more come with `coffer node add`.
+/// Maximum machines at bootstrap; more can be added with `coffer node add`.
 const MACHINES_MAX: usize = 256;
-/// How many machines get a metadata member, where there are as many.
+/// Number of metadata members, if there are at least this many machines.
 const MEMBERS: usize = 3;
-/// Ports from the first one on: of gateway, metadata member and storage node, then where each serves health
-/// and metrics.
+/// Consecutive ports per machine: gateway, metadata member and storage node, then the health port of each.
 const PORTS: u16 = 6;
-/// What else is in the cluster's folder.
+/// Names in the cluster directory that a machine cannot use.
 const RESERVED: [&str; 6] =
     ["secret", certificates::FOLDER, "descriptor", LAYOUT_FILE, "ca.pem", MACHINES_FILE];
 
@@ -202,7 +201,7 @@ fn parse_machine(text: &str) -> Result<Machine, String> {
 }
 
 impl Machine {
-    /// `host:port` for others.
+    /// The advertised `host:port`.
     fn at(&self, port: u16) -> String {
         match self.host.parse::<IpAddr>() {
             Ok(address) => SocketAddr::new(address, port).to_string(),
@@ -210,7 +209,7 @@ impl Machine {
         }
     }
 
-    /// Where its servers listen: at its address, or, where only its name is known, at all it has.
+    /// The listen address: the machine's IP address, or all interfaces if only its host name is known.
     fn listen(&self, port: u16) -> SocketAddr {
         let all = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
         SocketAddr::new(self.host.parse().unwrap_or(all), port)
@@ -222,7 +221,7 @@ pub(crate) fn address(text: &str) -> Result<String, String> {
         .ok_or_else(|| "expected host:port, such as one.example.org:7421".to_owned())
 }
 
-/// `coffer found`
+/// Dispatches `coffer cluster init`, `renew-certs` and `add-machine`.
 pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
     match &args.add {
         Some(machine) => newcomer::add(global, args, machine).await,
@@ -231,7 +230,7 @@ pub(crate) async fn run(global: &Global, args: &FoundArgs) -> Result<()> {
     }
 }
 
-/// Makes the folders.
+/// `coffer cluster init`
 fn found(global: &Global, args: &FoundArgs) -> Result<()> {
     check(args)?;
     let (dir, port) = (&args.dir, args.port.unwrap_or(PORT));

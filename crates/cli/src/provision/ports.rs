@@ -1,18 +1,18 @@
-//! Free ports for processes that start a moment later.
+//! Reserves free ports for servers that start shortly afterwards.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use anyhow::{Context, Result};
 
-/// Binds to this address. Where it names no port, the chosen one is kept from every other program that asks the
-/// system for any port, for about a minute after the listener is closed: the port is left with one ended connection
-/// (`TIME_WAIT`), and only a program that names the port can listen there.
+/// Binds to `wanted`. For port 0, leaves a closed connection in `TIME_WAIT` on the chosen port. The kernel then does
+/// not assign that port to anyone else for about a minute after the listener closes, but it can still be bound
+/// explicitly.
 pub(crate) fn reserve(wanted: SocketAddr) -> Result<TcpListener> {
     let listener = TcpListener::bind(wanted)
         .with_context(|| format!("cannot listen on {wanted}; choose another with --listen"))?;
     if wanted.port() == 0 {
         let caller = TcpStream::connect(listener.local_addr()?)?;
-        // The side that closes first keeps the port.
+        // The side that closes first enters `TIME_WAIT`.
         drop(listener.accept()?);
         drop(caller);
     }
@@ -23,9 +23,8 @@ pub(crate) fn reserve(wanted: SocketAddr) -> Result<TcpListener> {
 mod tests {
     use super::*;
 
-    /// Goal: two clusters that are made at the same time get no port in common. Method: a port is reserved and
-    /// let go; then the system gives out as many other ports as a process may hold, and the port is still free
-    /// for the one who names it.
+    /// Clusters created concurrently must not share a port. After a reservation is released, many ephemeral binds never
+    /// get its port, and an explicit bind still does.
     #[test]
     fn a_reserved_port_is_given_to_nobody_else() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));

@@ -26,7 +26,8 @@ pub(crate) struct AccessArgs {
 }
 
 impl AccessArgs {
-    /// Until it returns, `health` reports that the process is alive.
+    /// Loads the credentials for the cluster, enrolling first if configured. Serves liveness on `health` while it
+    /// waits.
     pub(crate) async fn open(
         &self,
         health: Option<SocketAddr>,

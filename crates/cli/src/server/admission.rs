@@ -18,7 +18,7 @@ use coffer_service::tls::identity::{ProcessIdentity, ProcessKey};
 use futures_util::future::join_all;
 use tokio::time::{sleep, timeout};
 
-/// The pause between attempts doubles from the first to the second.
+/// Initial and maximum delay of the exponential backoff.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(5));
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The IDs of the nodes that are being added, one per line, until a layout includes them.
@@ -83,7 +83,7 @@ impl Admission<'_> {
         );
         let rebalanced = self.rebalance(&cluster, &added).await;
         if lacking > 0 {
-            // One silent node must not hold up the others.
+            // A rebalance that fails on one unreachable node must not block adding the others.
             let grown = self.add(&inquiry, &mut cluster, lacking, added).await;
             return rebalanced.and(grown).map(|()| false);
         }
@@ -92,7 +92,7 @@ impl Admission<'_> {
         Ok(false)
     }
 
-    /// Adds the nodes that wait. Fails if there is none.
+    /// Adds the waiting nodes. Fails if there are none.
     async fn add(
         &self,
         inquiry: &Inquiry,
@@ -100,7 +100,7 @@ impl Admission<'_> {
         lacking: usize,
         mut added: String,
     ) -> Result<()> {
-        // An address that a node has reported is that node's. A new volume there replaces it instead.
+        // Skip addresses that an existing node has reported: a new volume there is a replacement, not an addition.
         let reported = cluster.status().await?.nodes;
         let is_free = |address: &&String| reported.iter().all(|node| node.address != **address);
         let free: Vec<&String> = self.config.nodes.iter().filter(is_free).collect();

@@ -1,7 +1,7 @@
-//! `coffer dev`: a whole cluster on this machine, in one process or each part in its own.
+//! `coffer dev`: a complete cluster on this machine, in one process or one per server.
 //!
-//! It founds the cluster, starts the parts, and watches them. It holds no state that a restart would
-//! miss: everything is in the folder. A part that ends is started again, unless told otherwise.
+//! Bootstraps the cluster, starts the servers and supervises them, by default restarting any that exit. All state is in
+//! the cluster directory.
 
 mod certificates;
 pub(crate) mod folder;
@@ -35,11 +35,11 @@ use crate::ui::logging::LogArgs;
 use crate::ui::output::print;
 use crate::ui::sizes;
 
-/// How long a new cluster may take until it serves.
+/// Timeout for the cluster to become ready.
 const READY_WITHIN: Duration = Duration::from_secs(60);
-/// How often the list of processes is looked at.
+/// Poll interval for changes to the server list.
 const LIST_EVERY: Duration = Duration::from_secs(1);
-/// How long a process may take to end that was told to.
+/// Timeout for a signalled server to exit.
 const END_WITHIN: Duration = Duration::from_secs(60);
 
 /// `coffer dev`
@@ -77,7 +77,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     let kind = if args.processes { Kind::processes()? } else { Kind::Threads };
     let starter = Starter { kind, dir: dir.clone(), logging: args.logging };
     if !args.processes {
-        // What belongs to no part, and what libraries' own threads say.
+        // Receives the logs that belong to no server, including those from library threads.
         log_to(&dir, &starter.logging.log)?;
     }
 
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: DevArgs, session: &str) -> Result<()> {
     }
     let _announcing = announced(&founded);
     let links = async {
-        // A script's standard input is not ours to read.
+        // Do not consume a script's standard input.
         match web.as_ref().filter(|_| std::io::stdin().is_terminal()) {
             Some(web) => web.show_links(|link| print(format!("  {link}"))).await,
             None => std::future::pending().await,
@@ -145,7 +145,7 @@ async fn start_console(
     WebConsole::start(engine, SessionFile::standard(session)?, 0, shutdown).await
 }
 
-/// Keeps another `coffer dev` out of the folder until it is dropped.
+/// Locks the directory against another `coffer dev` until the file is dropped.
 fn lock(dir: &Path) -> Result<File> {
     let path = dir.join("lock");
     let file = File::options().create(true).truncate(false).write(true).open(&path);
@@ -163,7 +163,7 @@ fn lock(dir: &Path) -> Result<File> {
     }
 }
 
-/// Announces the cluster to this machine, so that `coffer login` finds it. It goes on without that.
+/// Announces the cluster over mDNS so that `coffer login` finds it. Failure is not fatal.
 fn announced(founded: &Founded) -> Option<Announcing> {
     let gateway = founded.gateway().filter(|gateway| gateway.ip().is_loopback())?;
     let cluster = founded.cluster.to_string().parse().ok()?;
@@ -172,7 +172,7 @@ fn announced(founded: &Founded) -> Option<Announcing> {
     announcing.inspect_err(|error| tracing::debug!(%error, "the cluster is not announced")).ok()
 }
 
-/// A cluster for as long as a command runs, without restarts.
+/// A multi-process cluster that lasts for one command, without automatic restarts.
 pub(crate) struct Temporary {
     pub(crate) founded: Founded,
     starter: Starter,
@@ -180,7 +180,7 @@ pub(crate) struct Temporary {
 }
 
 impl Temporary {
-    /// Founds and starts a cluster in `dir` and waits until it serves.
+    /// Bootstraps and starts a cluster in `dir`, and waits until it is ready.
     pub(crate) async fn start(dir: &Path) -> Result<Self> {
         let gateway = SocketAddr::from(([127, 0, 0, 1], 0));
         let founded = load_or_found(dir, Size { members: 3, nodes: 3, gateway })?;
@@ -197,7 +197,7 @@ impl Temporary {
         Ok(Self { founded, starter, running })
     }
 
-    /// Sends one process a signal that ends it, and waits until it is gone.
+    /// Sends `signal` to a server and waits for it to exit.
     pub(crate) async fn end(&mut self, name: &str, signal: Signal) -> Result<()> {
         let at = self.running.iter().position(|it| it.process.name == name);
         let mut ending =
@@ -207,7 +207,7 @@ impl Temporary {
         ended.map(drop).with_context(|| format!("{name} did not exit"))
     }
 
-    /// Starts one process that has ended; on an empty volume it asks for its place, as the policy says.
+    /// Restarts a server. On an empty volume, it rejoins under the replacement policy.
     pub(crate) fn start_again(&mut self, name: &str) -> Result<()> {
         let listed = load(&self.starter.dir)?.processes;
         let process = listed.iter().find(|process| process.name == name);
@@ -217,18 +217,17 @@ impl Temporary {
         Ok(())
     }
 
-    /// Where the cluster keeps everything.
     pub(crate) fn dir(&self) -> &Path {
         &self.starter.dir
     }
 
-    /// Its processes, by role and id.
+    /// The role and PID of each running server.
     pub(crate) fn roles(&self) -> Vec<(Role, u32)> {
         let with_role = |running: &Running| Some((running.process.role, running.pid()?));
         self.running.iter().filter_map(with_role).collect()
     }
 
-    /// Its processes, by name and id.
+    /// The name and PID of each running server.
     pub(crate) fn processes(&self) -> Vec<(String, u32)> {
         let named = |running: &Running| Some((running.process.name.clone(), running.pid()?));
         self.running.iter().filter_map(named).collect()
@@ -239,7 +238,7 @@ impl Temporary {
     }
 }
 
-/// Starts every part, or none.
+/// Starts all servers; on failure, stops those already started.
 async fn start_all(starter: &Starter, founded: &Founded) -> Result<Vec<Running>> {
     let mut running = Vec::with_capacity(founded.processes.len());
     for process in &founded.processes {
@@ -254,7 +253,7 @@ async fn start_all(starter: &Starter, founded: &Founded) -> Result<Vec<Running>>
     Ok(running)
 }
 
-/// Logs of this process itself go to the cluster's folder: the terminal is for the person at it.
+/// Sends this process's logs to the cluster directory, keeping the terminal for user output.
 fn log_to(dir: &Path, filter: &str) -> Result<()> {
     let path = dir.join("log");
     let log = File::options()
@@ -352,7 +351,7 @@ fn announce(
     print("Ctrl-C stops the cluster.");
 }
 
-/// Starts again what dies, until shutdown; gives back what runs then.
+/// Supervises the servers until shutdown, restarting those that exit. Returns those still running.
 async fn watch(
     starter: &Starter,
     running: Vec<Running>,
@@ -360,7 +359,7 @@ async fn watch(
     mut renew_at: SystemTime,
     shutdown: &Shutdown,
 ) -> Result<Vec<Running>> {
-    // Each part has a task that waits for it and says when it is gone.
+    // One task per server waits for its exit and reports it here.
     let (gone, mut news) = mpsc::channel::<(Process, String)>(16);
     let mut alive: Vec<Watched> =
         running.into_iter().map(|running| Watched::new(running, gone.clone())).collect();
@@ -417,7 +416,7 @@ async fn watch(
     Ok(left)
 }
 
-/// A part somebody waits for.
+/// A running server, with the task that waits for its exit.
 struct Watched {
     process: Process,
     release: tokio::sync::oneshot::Sender<()>,
@@ -433,7 +432,7 @@ impl Watched {
                 _ = released => return Some(running),
                 how = running.ended() => how,
             };
-            // The receiver is there until shutdown; after that nobody needs to know.
+            // The receiver is dropped only at shutdown, when the exit is irrelevant.
             let _ = gone.send((running.process, how)).await;
             None
         });
@@ -441,7 +440,7 @@ impl Watched {
     }
 
     async fn release(self) -> Option<Running> {
-        // An error means that the process is gone already.
+        // An error means that the server has already exited.
         let _ = self.release.send(());
         self.waiting.await.ok().flatten()
     }

@@ -1,7 +1,6 @@
-//! Checks and settings of the machine that a server needs.
+//! Host checks and process settings for the server roles.
 
-/// The store is compiled for instructions that processors have had since 2010; on an older one it would die in the
-/// middle of its work.
+/// The store is compiled for SSE 4.2 and PCLMULQDQ. Fail at startup on an older CPU, rather than crash later.
 pub(crate) fn processor_is_good_enough() -> anyhow::Result<()> {
     #[cfg(target_arch = "x86_64")]
     anyhow::ensure!(
@@ -11,10 +10,10 @@ pub(crate) fn processor_is_good_enough() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Each of the many threads of a metadata member takes memory from the allocator in places of its own. Were those
-/// huge pages, two thirds of what is resident would be zeroes that nobody ever touched.
+/// Disables transparent huge pages. Each of a metadata member's many threads has its own allocator arenas; with huge
+/// pages, two thirds of resident memory would be untouched.
 pub(crate) fn without_huge_pages() {
-    // Where the system does not know of them there are none.
+    // An error means that the kernel does not support them.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
 

@@ -1,4 +1,4 @@
-//! The server roles: read the configuration, set up the process, run until told to stop.
+//! Entry points of the server roles: read the configuration, set up the process and run until shutdown.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use super::admission;
 use crate::provision::bootstrap::Role;
 use crate::ui::logging::LogArgs;
 
-/// Set by a parent that wants its children to end with it: the parent's process id.
+/// Environment variable with the parent's PID. If set, the server exits when that parent does.
 pub(crate) const DIE_WITH_PARENT: &str = "COFFER_DIE_WITH_PARENT";
 
 /// Arguments of every server role.
@@ -76,7 +76,7 @@ impl Server {
         })
     }
 
-    /// Where its traces and logs are exported to, and as whose.
+    /// The OTLP export settings: collector, role and instance ID.
     pub(crate) fn otlp(&self, logging: &LogArgs) -> Option<Otlp> {
         let (role, volume) = match self {
             Self::Metadata(config) => (coffer_metadata_raft::ROLE, Some(&config.data_dir)),
@@ -87,7 +87,7 @@ impl Server {
         logging.collector().map(|endpoint| Otlp { endpoint: endpoint.to_owned(), role, instance })
     }
 
-    /// What it is to the authority, where its identity is, and where it serves health meanwhile.
+    /// The server's enrolment role, identity directory and health address.
     fn applies_as(&self, enrol: &EnrolConfig) -> (Applicant, PathBuf, Option<SocketAddr>) {
         match self {
             Self::Metadata(config) => {
@@ -96,14 +96,14 @@ impl Server {
             Self::Storage(config) => {
                 (Applicant::Node, config.data_dir.clone(), config.health_listen)
             }
-            // It has no volume of its own.
+            // A gateway has no volume.
             Self::Gateway(config) => {
                 (Applicant::Gateway, enrol.dir.join("gateway"), config.health_listen)
             }
         }
     }
 
-    /// Runs it until it is told to stop.
+    /// Runs the server until shutdown.
     pub(crate) async fn run(self, shutdown: Shutdown) -> Result<()> {
         match self {
             Self::Metadata(config) => coffer_metadata_raft::run(config, shutdown).await?,
@@ -176,7 +176,7 @@ fn end_with_parent() -> Result<()> {
     let Ok(parent) = std::env::var(DIE_WITH_PARENT) else { return Ok(()) };
     set_parent_process_death_signal(Some(Signal::TERM))
         .context("cannot set the parent death signal")?;
-    // It may have ended before we asked.
+    // The parent may have exited before the death signal was set.
     let alive = getppid().map(Pid::as_raw_nonzero).map(|pid| pid.to_string());
     if alive.as_deref() != Some(parent.as_str()) {
         anyhow::bail!("the parent process {parent} has exited");

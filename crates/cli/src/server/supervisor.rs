@@ -1,5 +1,5 @@
-//! The parts of a cluster on this machine: each is a process of its own, or has threads of its own in
-//! this process. Either way it has its folder, its configuration and its log, and is stopped in order.
+//! Starts and stops the servers of a local cluster, as child processes or as runtimes in this process. Either way, each
+//! server has its own directory, configuration and log, and shuts down gracefully.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -22,31 +22,31 @@ use crate::server::roles::{DIE_WITH_PARENT, Server};
 use crate::ui::logging::LogArgs;
 use crate::ui::output;
 
-/// How long a part may take to stop before it is killed.
+/// Grace period before a server is killed.
 const STOP_WITHIN: Duration = Duration::from_secs(15);
-/// How long threads may take to end once their server has ended.
+/// Shutdown timeout for a server's runtime after the server has returned.
 const THREADS_END_WITHIN: Duration = Duration::from_secs(5);
-/// Threads of one part for what does not wait.
+/// Worker threads per in-process server.
 const THREADS: usize = 2;
 
-/// How the parts of a cluster run.
+/// How the servers run.
 #[derive(Clone, Debug)]
 pub(crate) enum Kind {
-    /// Each as a process that runs this program.
+    /// As child processes of this executable.
     Processes(PathBuf),
-    /// All in this process.
+    /// In this process.
     Threads,
 }
 
 impl Kind {
-    /// Each as a process that runs the present program.
+    /// Runs the servers as child processes of the current executable.
     pub(crate) fn processes() -> Result<Self> {
         let binary = std::env::current_exe().context("cannot locate the coffer executable")?;
         Ok(Self::Processes(binary))
     }
 }
 
-/// Starts the parts of the cluster in `dir`.
+/// Starts the servers of the cluster in `dir`.
 #[derive(Clone, Debug)]
 pub(crate) struct Starter {
     pub(crate) kind: Kind,
@@ -54,7 +54,7 @@ pub(crate) struct Starter {
     pub(crate) logging: LogArgs,
 }
 
-/// A part that has been started.
+/// A handle to a started server.
 pub(crate) struct Running {
     pub(crate) process: Process,
     body: Body,
@@ -66,7 +66,7 @@ enum Body {
 }
 
 impl Starter {
-    /// Starts one part. It may still fail to come up, which [`Running::ended`] then tells.
+    /// Starts one server. A later startup failure is reported by [`Running::ended`].
     pub(crate) fn start(&self, process: &Process) -> Result<Running> {
         let process = &renew_if_lost(&self.dir, process)?;
         let folder = self.dir.join(&process.name);
@@ -86,7 +86,7 @@ impl Starter {
                 Body::Process(child)
             }
             Kind::Threads => {
-                // It has no process of its own that somebody could send a signal to.
+                // Remove a stale PID file: an in-process server cannot be signalled.
                 let _ = std::fs::remove_file(pid);
                 self.run_here(process, log)?
             }
@@ -106,7 +106,7 @@ impl Starter {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Ctrl-C goes to the parent only, which stops the processes in order.
+            // With its own process group, the child misses Ctrl-C, so the parent can stop the servers in order.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {}", process.name))
@@ -140,7 +140,7 @@ impl Starter {
             if let Err(error) = &outcome {
                 tracing::error!("{}", output::chain(error));
             }
-            // Whoever starts it again finds its files released.
+            // Shut the runtime down before reporting, so that a restart finds the files released.
             runtime.shutdown_timeout(THREADS_END_WITHIN);
             let _ = ending.send(outcome);
         })?;
@@ -149,7 +149,7 @@ impl Starter {
 }
 
 impl Running {
-    /// Its process id, if it has one of its own.
+    /// The PID, if the server is a child process.
     pub(crate) fn pid(&self) -> Option<u32> {
         match &self.body {
             Body::Process(child) => child.id(),
@@ -157,7 +157,7 @@ impl Running {
         }
     }
 
-    /// Waits until it has ended, and says how. This may be called again.
+    /// Waits for the server to exit and describes how. May be called repeatedly.
     pub(crate) async fn ended(&mut self) -> String {
         match &mut self.body {
             Body::Process(child) => match child.wait().await {
@@ -185,11 +185,11 @@ impl Running {
         }
     }
 
-    /// Sends its process a signal, if it has one of its own.
+    /// Sends a signal, if the server is a child process.
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
         if let Some(pid) = pid {
-            // It may be gone by now, which is what we want.
+            // The process may already have exited.
             let _ = kill_process(pid, signal);
         }
     }
@@ -206,19 +206,19 @@ impl Running {
                 self.signal(Signal::KILL);
                 self.ended().await;
             }
-            // It ends with this process.
+            // Threads cannot be killed; they end with this process.
             Body::Threads { .. } => tracing::warn!(name, "did not stop in time"),
         }
     }
 }
 
-/// The log of a part.
+/// The path of a server's log.
 pub(crate) fn log_of(dir: &Path, name: &str) -> PathBuf {
     dir.join(name).join("log")
 }
 
-/// Stops the gateway first, then the storage nodes, then the members: each finishes its work while
-/// what it depends on is still there.
+/// Stops the gateway, then the storage nodes, then the members, so that each can drain while its dependencies still
+/// run.
 pub(crate) async fn stop_all(running: Vec<Running>) {
     let order = [Role::Gateway, Role::Storage, Role::Metadata];
     let mut groups: [Vec<Running>; 3] = Default::default();

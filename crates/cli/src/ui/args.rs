@@ -1,4 +1,4 @@
-//! The command line. Doc comments here are the manual.
+//! Global command line options. Their doc comments are the `--help` text.
 
 use std::path::PathBuf;
 
@@ -50,10 +50,10 @@ pub(crate) struct Global {
     pub(crate) verbose: bool,
 }
 
-/// The port of a gateway where none is named.
+/// The default gateway port.
 const PORT: &str = "7420";
 
-/// Addresses as people type and copy them: with `https://`, a slash or spaces around, or without the port.
+/// Normalises a list of addresses: strips `https://`, trailing slashes and spaces, and adds the default port.
 fn addresses(text: &str) -> Result<String, String> {
     let address = |text: &str| {
         let text = text.trim();
@@ -75,7 +75,7 @@ fn addresses(text: &str) -> Result<String, String> {
     Ok(all.into_iter().map(address).collect::<Vec<_>>().join(","))
 }
 
-/// Bytes a second. The unit is required: a bare number is KiB for rsync and bytes for curl.
+/// Parses a rate in bytes per second. The unit is required, since a bare number means KiB to rsync and bytes to curl.
 fn bandwidth(text: &str) -> Result<u64, String> {
     let size = text.trim().trim_end_matches("/s");
     match size.parse::<u64>() {

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 
 use crate::ui::output;
 
-/// Something of this machine failed.
+/// A local disk, file or clock error.
 const LOCAL: u8 = 13;
 /// A server's configuration is invalid.
 const CONFIGURATION: u8 = 17;
@@ -28,7 +28,7 @@ const UNVERIFIED: u8 = 10;
 /// Whether the command has reported a failed verification. That outranks any other failure, which may be its consequence.
 static REPORTED_UNVERIFIED: AtomicBool = AtomicBool::new(false);
 
-/// What each exit code is called in JSON; the first is that of success.
+/// The JSON name of each exit code, indexed by the code.
 const NAMES: [&str; 19] = [
     "done",
     "other",
@@ -65,13 +65,13 @@ pub(crate) fn fail(error: &anyhow::Error) -> ExitCode {
     ExitCode::from(number_of(error))
 }
 
-/// An error for programs: what kind it is of, its exit code, and what people are told.
+/// Formats an error as JSON: its kind, exit code and message.
 pub(crate) fn json(number: u8, message: &str) -> Value {
     let name = NAMES.get(usize::from(number)).copied().unwrap_or("other");
     json!({ "error": name, "exit_code": number, "message": message })
 }
 
-/// Anything that is no error of the engine, and none of this machine, is 1.
+/// Maps an error to its exit code; 1 if it is unclassified.
 pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
     if error.is::<Unverified>() || error.is::<Violated>() {
         return UNVERIFIED;
@@ -105,17 +105,17 @@ pub(crate) fn number_of(error: &anyhow::Error) -> u8 {
     }
 }
 
-/// Some of many files failed; each was named already.
+/// Some items failed; each has already been reported.
 #[derive(Debug, thiserror::Error)]
 #[error("some items were not processed; they are listed above")]
 pub(crate) struct Partial;
 
-/// Some items failed verification; each was named already.
+/// Some items failed verification; each has already been reported.
 #[derive(Debug, thiserror::Error)]
 #[error("the result is incomplete: the items named above failed verification")]
 struct Unverified;
 
-/// `verify` found entries that a server has hidden or rolled back; each was named already.
+/// `verify` found entries that a server has hidden or rolled back; each has already been reported.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "servers have removed, rolled back or altered the entries marked above; contact your administrator. To accept the \
@@ -128,12 +128,12 @@ pub(crate) struct Violated;
 #[error("verification is incomplete: {0}")]
 pub(crate) struct Incomplete(pub(crate) String);
 
-/// `doctor` found something.
+/// `doctor` found a problem, or a warning with `--quiet`.
 #[derive(Debug, thiserror::Error)]
 #[error("diagnostics found issues; they are listed above")]
 pub(crate) struct Unwell;
 
-/// Signed, and not carried out: it needs other administrators, or was only to be signed.
+/// A proposal was signed but not applied: it needs more signatures, or `--proposal` was given.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "signed by {signed} of {quorum} administrators; nothing has changed yet. Next: `{}`", self.next()

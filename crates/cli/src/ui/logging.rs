@@ -2,7 +2,7 @@
 
 use coffer_service::observe::telemetry;
 
-/// The variable that names a collector.
+/// Environment variable with the collector's URL.
 const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 
 /// What is logged, and where traces go.
@@ -18,7 +18,7 @@ pub(crate) struct LogArgs {
 
 #[cfg(feature = "server")]
 impl LogArgs {
-    /// For servers that are started with this process's environment, where the collector stands.
+    /// Options for child servers, which inherit the collector from this process's environment.
     pub(crate) fn of_environment() -> Self {
         let log = std::env::var("COFFER_LOG").unwrap_or_else(|_| "info".to_owned());
         Self { log, otlp: None }
@@ -26,19 +26,20 @@ impl LogArgs {
 
     /// The collector, if there is one.
     pub(crate) fn collector(&self) -> Option<&str> {
-        // An empty variable is one that is not set: OpenTelemetry says so.
+        // The OpenTelemetry specification treats an empty variable as unset.
         let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty());
         named.filter(|_| self.left_out().is_none())
     }
 
-    /// What the environment names as a collector and cannot be used. What is asked for by an option has to work.
+    /// A collector from the environment that is unusable and therefore ignored. One given with `--otlp` is never
+    /// ignored.
     fn left_out(&self) -> Option<&str> {
         let named = self.otlp.as_deref().filter(|endpoint| !endpoint.is_empty())?;
         let is_of_environment = std::env::var(ENDPOINT).is_ok_and(|variable| variable == named);
         (is_of_environment && !telemetry::is_collector(named)).then_some(named)
     }
 
-    /// Tells of it, once something can be logged.
+    /// Warns of an ignored collector. Call this after logging is initialised.
     pub(crate) fn warn_of_left_out(&self) {
         if let Some(endpoint) = self.left_out() {
             tracing::warn!(endpoint, "ignoring {ENDPOINT}: expected http://host:port");
@@ -46,8 +47,7 @@ impl LogArgs {
     }
 }
 
-/// The collector that the environment names. The variable is often set for all programs of a machine: one that cannot be
-/// used keeps nothing from working.
+/// The collector from the environment. The variable is often set machine-wide, so an unusable value is ignored.
 pub(crate) fn collector() -> Option<String> {
     std::env::var(ENDPOINT).ok().filter(|endpoint| telemetry::is_collector(endpoint))
 }

@@ -1,4 +1,4 @@
-//! Doing the same to several things, as `cp`, `rm` and `mkdir` do.
+//! Applies an operation to several arguments, as `cp`, `rm` and `mkdir` do.
 
 use anyhow::Result;
 use coffer_client::ClientError;
@@ -6,8 +6,8 @@ use coffer_client::ClientError;
 use crate::ui::exit::Partial;
 use crate::ui::output;
 
-/// Does `work` to one after the other. One that is refused does not keep the others from it; it is named, and the command ends
-/// with the code for that. Of a single one the error is the command's.
+/// Runs `work` on each item in turn. A failure is reported and the remaining items still run, after which the result is
+/// `Partial`. With a single item, or a fatal error, the error is returned directly.
 pub(crate) async fn each<T>(
     items: &[T],
     mut work: impl AsyncFnMut(&T) -> Result<()>,
@@ -17,7 +17,7 @@ pub(crate) async fn each<T>(
         match work(item).await {
             Err(error) if items.len() > 1 && !ends_all(&error) => {
                 is_partial = true;
-                // Whoever fails in part has named it already.
+                // A `Partial` error has already reported its items.
                 if !error.is::<Partial>() {
                     output::report(&error);
                 }
@@ -28,7 +28,7 @@ pub(crate) async fn each<T>(
     if is_partial { Err(Partial.into()) } else { Ok(()) }
 }
 
-/// Whether all others would meet the same.
+/// Whether every remaining item would fail in the same way.
 fn ends_all(error: &anyhow::Error) -> bool {
     error.downcast_ref().is_some_and(ClientError::is_hopeless)
 }

@@ -1,4 +1,4 @@
-//! Moments as people type them: `yesterday`, `3h`, `2026-12-01 14:00`, `@12345`.
+//! Parses times and revisions: `yesterday`, `3h`, `2026-12-01 14:00`, `@12345`.
 
 use coffer_client::{ClientError, Moment, Session};
 use coffer_model::time::LogTime;
@@ -19,12 +19,12 @@ impl At {
         self.at.is_some()
     }
 
-    /// The moment, if one is named.
+    /// The parsed value of `--at`, if given.
     pub(crate) fn moment(&self) -> Result<Option<Moment>, ClientError> {
         self.at.as_deref().map(|text| parse(text, &Zoned::now())).transpose()
     }
 
-    /// The session as it would have been then.
+    /// A view of the session as of `--at`; the session itself if it is not given.
     pub(crate) async fn session(&self, session: &Session) -> Result<Session, ClientError> {
         match self.moment()? {
             Some(moment) => session.as_of(moment).await,
@@ -33,7 +33,7 @@ impl At {
     }
 }
 
-/// Reads a moment; a time without a zone is one of this machine's clock.
+/// Parses a past time or a revision. A time without a zone is local.
 pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
     let typed = text.trim();
     let unreadable = || ClientError::Invalid {
@@ -52,15 +52,15 @@ pub(crate) fn parse(text: &str, now: &Zoned) -> Result<Moment, ClientError> {
         });
     }
     let ms = u64::try_from(time.as_millisecond()).map_err(|_| unreadable())?;
-    // Times are typed, and printed, by the second: one stands for all of it.
+    // Times are typed and printed to the second, so include that whole second.
     let ms = if ms % 1000 == 0 { ms + 999 } else { ms };
     Ok(Moment::Time(LogTime::from_unix_ms(ms)))
 }
 
-/// Reads the time from which, or until which, something is wanted, in ms since the Unix epoch.
+/// Parses a bound of a time range, in milliseconds since the Unix epoch.
 pub(crate) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
     match parse(text, now)? {
-        // The second that is typed begins there.
+        // Round down to the start of the second.
         Moment::Time(time) => Ok(time.unix_ms() / 1000 * 1000),
         Moment::Revision(_) => Err(ClientError::Invalid {
             what: format!("'{text}' is a revision; use a time such as `3h` or `yesterday`"),
@@ -68,7 +68,7 @@ pub(crate) fn since(text: &str, now: &Zoned) -> Result<u64, ClientError> {
     }
 }
 
-/// Reads a time that is still to come; a day stands for all of it, a span counts from now.
+/// Parses a future time. A date means the end of that day, and a duration counts from now.
 pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
     let typed = text.trim().to_lowercase();
     let unreadable = || ClientError::Invalid {
@@ -85,7 +85,7 @@ pub(crate) fn until(text: &str, now: &Zoned) -> Result<LogTime, ClientError> {
         }
         (None, Some(span)) => now.checked_add(span.abs()).ok().map(|end| end.timestamp()),
         (None, None) => timestamp(&typed, now).and_then(|time| {
-            // An hour of today that is over is one of tomorrow.
+            // A time of day that has passed means tomorrow.
             let is_over = typed.parse::<Time>().is_ok() && time <= now.timestamp();
             if is_over { time.checked_add(24.hours()).ok() } else { Some(time) }
         }),
@@ -177,7 +177,7 @@ mod tests {
             ("2026-12-01 14:00", "2026-12-01T13:00:00Z"),
             ("2026-12-01T14:00:05", "2026-12-01T13:00:05Z"),
             ("2026-12-01", "2026-11-30T23:00:00Z"),
-            // As this program prints times.
+            // The format in which times are printed.
             ("2026-12-01 14:00:05Z", "2026-12-01T14:00:05Z"),
             ("2026-12-01T14:00:05+05:00", "2026-12-01T09:00:05Z"),
         ] {

@@ -1,4 +1,4 @@
-//! What commands print: text for people, JSON for programs.
+//! Command output, as text or JSON.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
@@ -22,10 +22,10 @@ use serde_json::{Value, json};
 
 use crate::ui::exit;
 
-/// The longest answer to a question that is read.
+/// Maximum length of a reply to a prompt.
 const ANSWER_BYTES_MAX: u64 = 64;
 
-/// Says something about a file that is no failure.
+/// Prints a notice about a file that is not an error.
 pub(crate) fn note_file(path: &str, note: Note) {
     if !is_for_programs() {
         print_error(format!("{}: {note}", text::one_line(path)));
@@ -47,20 +47,20 @@ pub(crate) fn chain(error: &anyhow::Error) -> String {
     error.chain().map(ToString::to_string).collect::<Vec<_>>().join(": ")
 }
 
-/// Whether a program reads what is printed.
+/// Whether `--json` was given.
 static FOR_PROGRAMS: AtomicBool = AtomicBool::new(false);
 
-/// From now on errors are JSON.
+/// Switches errors and notices to JSON.
 pub(crate) fn for_programs() {
     FOR_PROGRAMS.store(true, Ordering::Relaxed);
 }
 
-/// Whether errors are JSON.
+/// Whether errors and notices are printed as JSON.
 pub(crate) fn is_for_programs() -> bool {
     FOR_PROGRAMS.load(Ordering::Relaxed)
 }
 
-/// The kinds of failed verification that the user was told about, and the cluster not yet.
+/// Verification failures that were shown to the user but not yet reported to the cluster.
 static SUSPICIONS: Mutex<BTreeSet<Suspicion>> = Mutex::new(BTreeSet::new());
 
 pub(crate) fn note_suspicion(error: &ClientError) {
@@ -101,7 +101,7 @@ pub(crate) fn warn_of_ransomware(warning: &RansomwareWarning) {
     }
 }
 
-/// Text that a shell reads as one word.
+/// Quotes `text` for a shell, if necessary.
 pub(crate) fn shell_word(text: &str) -> String {
     let is_plain = |letter: char| letter.is_alphanumeric() || "/._-+:".contains(letter);
     if text.chars().all(is_plain) {
@@ -111,18 +111,18 @@ pub(crate) fn shell_word(text: &str) -> String {
     }
 }
 
-/// Tells why the command, or one of several things that it did, failed.
+/// Prints an error of the command, or of one of its items.
 pub(crate) fn report(error: &anyhow::Error) {
     if let Some(error) = error.downcast_ref() {
         note_suspicion(error);
     }
     let text = chain(error);
-    // The names in an error of the engine may have lines of their own.
+    // File names in a client error may contain line breaks.
     let text = if error.is::<ClientError>() { text::one_line(&text) } else { text.into() };
     report_as(exit::number_of(error), &text);
 }
 
-/// The same, of an error that is known by its exit code.
+/// Prints an error message with an explicit exit code.
 pub(crate) fn report_as(number: u8, message: &str) {
     exit::reported(number);
     if is_for_programs() {
@@ -132,7 +132,7 @@ pub(crate) fn report_as(number: u8, message: &str) {
     }
 }
 
-/// Names one of many files that failed.
+/// Prints the error for one file of many.
 pub(crate) fn report_file(path: &str, error: &ClientError) {
     note_suspicion(error);
     exit::reported(exit::number(error));
@@ -151,12 +151,12 @@ pub(crate) fn report_file(path: &str, error: &ClientError) {
     json_remark(&value);
 }
 
-/// Lines for people. Whatever is in them, they are shown and steer no terminal.
+/// Prints text to standard output, escaping terminal control characters.
 pub(crate) fn line(text: &str) {
     print(text::lines(text));
 }
 
-/// One line that is no result.
+/// Prints a notice to standard error.
 pub(crate) fn remark(text: &str) {
     if is_for_programs() {
         json_remark(&json!({ "remark": text }));
@@ -165,12 +165,12 @@ pub(crate) fn remark(text: &str) {
     }
 }
 
-/// The same for programs.
+/// Prints a JSON notice to standard error.
 pub(crate) fn json_remark(value: &Value) {
     print_error(json_text(value));
 }
 
-/// Asks whoever sits at the terminal; anything but yes is no.
+/// Asks a yes/no question on the terminal. Any reply other than `y` or `yes` means no.
 pub(crate) fn asked(question: &str) -> io::Result<bool> {
     write!(io::stderr(), "{} (yes/no) ", text::lines(question))?;
     io::stderr().flush()?;
@@ -179,7 +179,7 @@ pub(crate) fn asked(question: &str) -> io::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "yes"))
 }
 
-/// How long deleted files count towards a quota.
+/// Explains how long deleted files count towards a quota.
 pub(crate) fn until_purged_text(retention_ms: u64) -> String {
     let when = match retention_ms {
         RETENTION_SUSPENDED_MS => "which is suspended since a restore".to_owned(),
@@ -188,7 +188,7 @@ pub(crate) fn until_purged_text(retention_ms: u64) -> String {
     format!("deleted files count until they are purged, {when}")
 }
 
-/// A time as the commands take it, in the largest unit that leaves nothing over.
+/// Formats a duration in the largest unit that divides it exactly.
 pub(crate) fn time_text(ms: u64) -> String {
     let units = [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1000, "s")];
     let fits = units.into_iter().find(|(unit, _)| ms.is_multiple_of(*unit));
@@ -199,7 +199,7 @@ pub(crate) fn time_text(ms: u64) -> String {
     }
 }
 
-/// A number of bytes, for reading and exactly.
+/// Formats a size both rounded and in exact bytes.
 pub(crate) fn bytes_text(bytes: u64) -> String {
     if bytes < 1024 {
         return format!("{bytes} bytes");
@@ -207,17 +207,17 @@ pub(crate) fn bytes_text(bytes: u64) -> String {
     format!("{} ({bytes} bytes)", size_text(bytes))
 }
 
-/// A value for programs.
+/// Prints a JSON value to standard output.
 pub(crate) fn json(value: &Value) {
     print(json_text(value));
 }
 
-/// The value as JSON in which nothing steers a terminal: what would is written by its number, which means the same.
+/// Serialises `value`, writing terminal control characters as `\u` escapes.
 fn json_text(value: &Value) -> String {
     let mut text = String::new();
     for character in value.to_string().chars() {
         if text::steers(character) {
-            // None of these needs two numbers. Writing to a String cannot fail.
+            // None of these needs a surrogate pair. Writing to a `String` cannot fail.
             let _ = write!(text, "\\u{:04x}", u32::from(character));
         } else {
             text.push(character);
@@ -226,11 +226,11 @@ fn json_text(value: &Value) -> String {
     text
 }
 
-/// Prints a line. Whoever read may have had enough, as with `| head`; what is being done goes on.
+/// Prints a line. A broken pipe, as with `| head`, is ignored so that the command continues.
 pub(crate) fn print(text: impl Display) {
     match writeln!(io::stdout(), "{text}") {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
-            // A result that nobody gets must not look like success.
+            // Lost output must not look like success.
             let failed = anyhow::Error::from(error).context("cannot write the output");
             report(&failed);
             std::process::exit(i32::from(exit::number_of(&failed)));
@@ -254,7 +254,7 @@ pub(crate) const fn kind_name(kind: Kind) -> &'static str {
     }
 }
 
-/// What stands behind a name, so that its kind shows.
+/// The suffix that shows an entry's kind, as in `ls -F`.
 pub(crate) const fn entry_mark(kind: Kind) -> &'static str {
     match kind {
         Kind::Directory => "/",
@@ -309,7 +309,7 @@ pub(crate) fn entry_line(entry: &EntryInfo, long: bool, rounded: bool) -> String
     text
 }
 
-/// Where a symbolic link points, on one line.
+/// A symlink's target, escaped to one line.
 fn target_text(target: &[u8]) -> String {
     text::one_line(&String::from_utf8_lossy(target)).into_owned()
 }
@@ -334,7 +334,7 @@ pub(crate) fn stat_text(path: &str, stat: &Stat) -> String {
     text
 }
 
-/// The names of those who did something, by their ids.
+/// User names by principal ID.
 pub(crate) type Names = BTreeMap<PrincipalId, UserName>;
 
 pub(crate) fn version_json(version: &VersionInfo, names: &Names) -> Value {
@@ -359,7 +359,7 @@ pub(crate) fn version_json(version: &VersionInfo, names: &Names) -> Value {
 
 pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
     let committed = i64::try_from(version.committed.unix_ms()).unwrap_or(i64::MAX);
-    // What has no number at this path is named by its revision.
+    // An item without a version number at this path is identified by its revision.
     let number = match version.version {
         0 => format!("@{}", version.revision),
         number => number.to_string(),
@@ -387,7 +387,7 @@ pub(crate) fn version_line(version: &VersionInfo, names: &Names) -> String {
     text
 }
 
-/// How something left a path.
+/// Describes how an item was removed from a path.
 pub(crate) const fn how_name(how: How) -> &'static str {
     match how {
         How::Removed => "deleted",
@@ -404,14 +404,14 @@ fn mode_letters(mode: u32) -> String {
         .collect()
 }
 
-/// A log time as text.
+/// Formats a log time in UTC.
 pub(crate) fn log_time_text(unix_ms: u64) -> String {
     let since = UNIX_EPOCH + Duration::from_millis(unix_ms);
     let nanos = since.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_nanos());
     utc_text(i64::try_from(nanos).unwrap_or(i64::MAX))
 }
 
-/// By which ways chunks went, for programs.
+/// Formats the traffic on each route as JSON.
 pub(crate) fn ways_json(ways: &Ways) -> Value {
     let traffic = |it: &Traffic| json!({ "calls": it.calls, "bytes": it.bytes });
     json!({
@@ -422,7 +422,7 @@ pub(crate) fn ways_json(ways: &Ways) -> Value {
     })
 }
 
-/// By which ways chunks went.
+/// Formats the traffic on each route as text.
 pub(crate) fn ways_text(ways: &Ways) -> String {
     let traffic = |it: &Traffic| format!("{} in {} requests", size_text(it.bytes), it.calls);
     let mut text = format!(

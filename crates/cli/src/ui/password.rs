@@ -1,5 +1,4 @@
-//! Where passwords come from: a file, the environment, or a prompt. Never an argument, for those are
-//! there for every other process to see.
+//! Reads passwords from a file, the environment or a prompt. Never from an argument, which other processes can see.
 
 use std::io::{IsTerminal, Read};
 use std::path::Path;
@@ -15,15 +14,15 @@ use crate::ui::args::PasswordArgs;
 use crate::ui::output;
 
 const VARIABLE: &str = "COFFER_PASSWORD";
-/// What shells say of a program that was interrupted.
+/// The conventional exit code after SIGINT.
 const INTERRUPTED: i32 = 130;
-/// Passwords below this length are remarked on.
+/// Shorter passwords get a warning.
 const SHORT: usize = 8;
 const FILE_BYTES_MAX: u64 = 64 << 10;
-/// Editors on Windows put it before a text. It is no part of that.
+/// Some Windows editors prepend this to a file; it is not part of the password.
 const BYTE_ORDER_MARK: char = '\u{feff}';
 
-/// Reads a password that takes another's place. $COFFER_PASSWORD is the old one, so it is not asked.
+/// Reads a new password. `$COFFER_PASSWORD` holds the old one, so it is not consulted.
 pub(crate) fn read_new(file: Option<&Path>) -> Result<Zeroizing<String>> {
     match file {
         Some(path) => from_file(path),
@@ -31,7 +30,7 @@ pub(crate) fn read_new(file: Option<&Path>) -> Result<Zeroizing<String>> {
     }
 }
 
-/// Says that a new password is a weak one. What is stored stays open to whoever guesses it.
+/// Warns that a new password is short enough to guess.
 pub(crate) fn remark_if_short(password: &str) {
     if password.chars().count() < SHORT {
         output::remark(&format!(
@@ -49,7 +48,7 @@ pub(crate) fn read_code(file: Option<&Path>) -> Result<Zeroizing<String>> {
     }
 }
 
-/// Reads the password; with `twice` a prompt asks again, for a new one.
+/// Reads a password. With `twice`, a prompt asks for confirmation.
 pub(crate) fn read(args: &PasswordArgs, twice: bool) -> Result<Zeroizing<String>> {
     if let Some(path) = &args.password_file {
         return from_file(path);
@@ -60,8 +59,8 @@ pub(crate) fn read(args: &PasswordArgs, twice: bool) -> Result<Zeroizing<String>
     prompt("Password: ", twice)
 }
 
-/// Reads the password of an account that exists. Some releases took a byte-order mark at the beginning of a file for a part of the
-/// password: accounts that were made so have it there.
+/// Reads the password of an existing account. Older releases kept a file's byte order mark as part of the password, so
+/// that form is the fallback.
 pub(crate) async fn read_of(
     args: &PasswordArgs,
     engine: &Engine,
@@ -98,14 +97,14 @@ fn first_line(path: &Path) -> Result<Zeroizing<String>> {
     Ok(Zeroizing::new(line.to_owned()))
 }
 
-/// A prompt for a password turns the echo of the terminal off. Whoever presses Ctrl-C there gets it back.
+/// Restores terminal echo if Ctrl-C interrupts a password prompt.
 fn echo_again_after_interrupt() {
     static WATCHED: Once = Once::new();
     WATCHED.call_once(|| {
         let Ok(before) = tcgetattr(std::io::stdin()) else { return };
         tokio::spawn(async move {
             if tokio::signal::ctrl_c().await.is_ok() {
-                // Where that is refused, nothing else helps either.
+                // Best effort: the process is exiting.
                 let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &before);
                 std::process::exit(INTERRUPTED);
             }

@@ -1,4 +1,4 @@
-//! Remote paths as they are typed.
+//! Parses remote paths and user names, and resolves destinations.
 
 use coffer_client::{ClientError, Session};
 use coffer_model::name::{FileName, NameError, RemotePath, UserName};
@@ -17,7 +17,7 @@ pub(crate) fn path(text: &str) -> Result<RemotePath, ClientError> {
     })
 }
 
-/// Says that a directory takes -r, where that is why something was refused.
+/// Adds a hint to use `-r` if the error is that the path is a directory.
 pub(crate) fn wants_recursive(error: ClientError) -> anyhow::Error {
     match error {
         ClientError::IsADirectory { .. } => {
@@ -32,13 +32,13 @@ pub(crate) fn user(text: &str) -> Result<UserName, ClientError> {
     name.parse().map_err(|why: NameError| ClientError::InvalidName { name: name.to_owned(), why })
 }
 
-/// The target of several things, as it is typed: a directory, whether it is called one or not.
+/// Appends `/` to the target if there are several sources, so that it is treated as a directory.
 pub(crate) fn into_directory(target: &str, sources: usize) -> String {
     let slash = if sources > 1 && !target.ends_with('/') { "/" } else { "" };
     format!("{target}{slash}")
 }
 
-/// Where something remote goes: into a directory under its own name, or to exactly that path.
+/// Resolves the destination of `from`: inside `target` if that is a directory, otherwise `target` itself.
 pub(crate) async fn beside_or_into(
     session: &Session,
     from: &RemotePath,
@@ -59,7 +59,7 @@ pub(crate) async fn beside_or_into(
     if is_directory { below(&remote, name.clone()) } else { Ok(remote) }
 }
 
-/// A name in a remote directory.
+/// Joins a name to a remote directory.
 pub(crate) fn below(directory: &RemotePath, name: FileName) -> Result<RemotePath, ClientError> {
     let path = directory.join(name);
     path.map_err(|why| ClientError::InvalidName { name: directory.to_string(), why })

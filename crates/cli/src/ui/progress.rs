@@ -1,5 +1,5 @@
-//! Progress for people: a bar on a terminal, a line every ten seconds elsewhere. It goes to standard
-//! error, so that standard output stays the program's.
+//! Progress reporting: a bar on a terminal, otherwise a line every ten seconds. It goes to standard error, keeping
+//! standard output for results.
 
 use std::io::{IsTerminal, Write};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +14,7 @@ use crate::ui::output;
 const LINE_EVERY: Duration = Duration::from_secs(10);
 const MIB: f64 = 1024.0 * 1024.0;
 
-/// Counts what is done and shows it.
+/// Counts and displays the progress of a transfer.
 pub(crate) struct Progress {
     verb: &'static str,
     began: Instant,
@@ -23,7 +23,7 @@ pub(crate) struct Progress {
     files_all: AtomicU64,
     bytes_all: AtomicU64,
     view: View,
-    /// The session whose sources are shown.
+    /// If set, the bytes from peers and from servers are shown separately.
     session: Option<Session>,
 }
 
@@ -56,14 +56,14 @@ impl Listener for Progress {
 }
 
 impl Progress {
-    /// `verb` is what is being done: "put", "get".
+    /// `verb` labels the operation, such as "put" or "get".
     pub(crate) fn new(verb: &'static str, quiet: bool) -> Self {
         let view = if quiet {
             View::Nothing
         } else if std::io::stderr().is_terminal() {
             let bar = ProgressBar::new(0);
             let style = "{msg} {wide_bar} {bytes}/{total_bytes} {bytes_per_sec} {eta}";
-            // A template of ours is valid; without it indicatif's default is shown.
+            // The template is valid; the fallback is indicatif's default style.
             if let Ok(style) = ProgressStyle::with_template(style) {
                 bar.set_style(style);
             }
@@ -83,7 +83,7 @@ impl Progress {
         }
     }
 
-    /// Also shows where the bytes come from, once people's machines have given some.
+    /// Also shows where the bytes come from, once some have come from peers.
     pub(crate) fn with_sources(self, session: &Session) -> Self {
         Self { session: Some(session.clone()), ..self }
     }
@@ -96,7 +96,7 @@ impl Progress {
         format!(" ({peers} from peers, {servers} from servers)")
     }
 
-    /// More is to be done than was known.
+    /// Increases the totals as more work is discovered.
     pub(crate) fn add_total(&self, files: u64, bytes: u64) {
         self.files_all.fetch_add(files, Ordering::Relaxed);
         let all = self.bytes_all.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -105,7 +105,7 @@ impl Progress {
         }
     }
 
-    /// Some of it is done.
+    /// Records completed files and bytes.
     pub(crate) fn advance(&self, files: u64, bytes: u64) {
         let files_done = self.files_done.fetch_add(files, Ordering::Relaxed) + files;
         let bytes_done = self.bytes_done.fetch_add(bytes, Ordering::Relaxed) + bytes;
@@ -136,13 +136,13 @@ impl Progress {
         let all_bytes = self.bytes_all.load(Ordering::Relaxed);
         let rate = as_f64(bytes) / seconds;
         if all_bytes < bytes {
-            // Of standard input nobody knows how much there is.
+            // The total size of standard input is unknown.
             let (done, rate) = (as_f64(bytes) / MIB, rate / MIB);
             let _ = writeln!(std::io::stderr(), "{}: {done:.0} MiB, {rate:.1} MiB/s", self.verb);
             return;
         }
         let left = if rate > 0.0 { as_f64(all_bytes.saturating_sub(bytes)) / rate } else { 0.0 };
-        // Nobody may be listening; that is no reason to stop.
+        // A closed standard error must not stop the transfer.
         let _ = writeln!(
             std::io::stderr(),
             "{}: {files} of {all_files} files, {:.0} of {:.0} MiB, {:.1} MiB/s, {left:.0} s left{}",
@@ -154,7 +154,7 @@ impl Progress {
         );
     }
 
-    /// Prints something else, with the bar out of the way.
+    /// Hides the bar while `print` runs.
     pub(crate) fn aside(&self, print: impl FnOnce()) {
         match &self.view {
             View::Bar(bar) => bar.suspend(print),
@@ -162,7 +162,7 @@ impl Progress {
         }
     }
 
-    /// Takes the bar away.
+    /// Clears the bar.
     pub(crate) fn finish(&self) {
         if let View::Bar(bar) = &self.view {
             bar.finish_and_clear();

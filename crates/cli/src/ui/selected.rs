@@ -1,4 +1,4 @@
-//! What of a tree a command takes.
+//! Options that exclude entries from tree commands.
 
 use coffer_client::{ClientError, Selection};
 

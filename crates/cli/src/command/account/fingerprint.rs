@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::context::Console;
 use crate::ui::path::user;
 
-/// Digits of a fingerprint that are read in one breath.
+/// Hex digits per group in a printed fingerprint.
 const GROUP: usize = 4;
 
 #[derive(Debug, clap::Args)]

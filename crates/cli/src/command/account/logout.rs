@@ -9,7 +9,7 @@ use crate::context::Console;
 pub(crate) async fn run(console: &Console) -> Result<()> {
     let file = console.file()?;
     let session = Session::resume(file.load()?, &StateDir::standard()?)?;
-    // The keys are wiped here whether or not the cluster can be told.
+    // Wipe the local keys even if the cluster is unreachable.
     let closed = session.close().await;
     file.wipe()?;
     closed

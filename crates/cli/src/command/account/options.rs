@@ -1,4 +1,4 @@
-//! What the commands about an account share: names, invites, and how a recovery code is shown.
+//! Helpers shared by the account commands: user name parsing and recovery code output.
 
 use coffer_client::{ClientError, Registered};
 use coffer_model::name::{NameError, UserName};

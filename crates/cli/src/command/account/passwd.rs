@@ -61,7 +61,7 @@ impl Passwd {
         let new = password::read_new(self.new_password_file.as_deref())?;
         if self.new_keys {
             let renewed = engine.renew_user(&name, &old, &new).await?;
-            // Before anything else can fail: it is the only copy.
+            // Print the recovery code before anything else can fail: this is the only copy.
             let done =
                 "has a new password and new keys; the previous recovery code no longer works";
             show_code(console, &name, done, &renewed);
@@ -70,7 +70,7 @@ impl Passwd {
             let done = format!("password changed for {name}");
             console.told(&json!({ "user": name.as_str() }), &done);
         }
-        // Who is logged in here stays so.
+        // If this user is logged in on this machine, keep them logged in.
         let is_own = session.is_some_and(|state| {
             *state.name() == name && state.cluster() == engine.pinned().cluster
         });

@@ -1,4 +1,4 @@
-//! `coffer quota`, and what a command says that the quota has stopped.
+//! `coffer quota`
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::context::Console;
 use crate::ui::output::{bytes_text, until_purged_text};
 use crate::ui::path::user;
 
-/// How long history is measured. `du --versions` has no limit.
+/// Time limit for measuring the size of history. `du --versions` has none.
 const MEASURE_FOR: Duration = Duration::from_secs(2);
 
 pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
@@ -43,7 +43,7 @@ pub(crate) async fn run(console: &Console, group: Option<&str>) -> Result<()> {
         .await
 }
 
-/// How much is used and allowed, one line for each kind.
+/// Formats usage and limits, one line per resource.
 fn quota_table(
     name: &str,
     usage: &HomeUsage,

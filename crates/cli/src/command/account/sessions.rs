@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::ui::output;
 
-/// Digits of an id that people are shown, and have to type.
+/// Digits of a session ID that are displayed.
 const SHOWN: usize = 8;
 
 /// `coffer session`
@@ -57,7 +57,7 @@ impl SessionCommand {
     }
 }
 
-/// The session that somebody means by the beginning of its id.
+/// Finds the session whose ID starts with `id`.
 fn named<'a>(open: &'a [SessionInfo], id: &str) -> Result<&'a SessionInfo, ClientError> {
     let mut found = open.iter().filter(|one| !id.is_empty() && id_of(one).starts_with(id));
     match (found.next(), found.next()) {

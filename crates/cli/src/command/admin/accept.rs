@@ -78,7 +78,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
     }
     let nodes = if args.replace_nodes { Some(operator.running_nodes(&status)?) } else { None };
     if nodes.is_some() && !args.yes {
-        // Which nodes are running is a gateway's word.
+        // Only the gateway reports which nodes are running, so ask for confirmation.
         ensure!(
             std::io::stdin().is_terminal(),
             "nothing was signed; compare the nodes above with your own, and pass --yes"
@@ -131,7 +131,7 @@ pub(super) async fn accept(global: &Global, args: AcceptArgs) -> Result<()> {
 }
 
 impl Operator<'_> {
-    /// The first status that `is_done`, or the last one after [`WAIT_MAX`].
+    /// Polls the status until `is_done` holds. Returns the last status after [`WAIT_MAX`].
     pub(super) async fn wait_until(
         &self,
         is_done: impl Fn(&GetStatusResponse) -> bool,
@@ -175,7 +175,7 @@ impl Operator<'_> {
         Ok((status, restored))
     }
 
-    /// The nodes that have reported, and those that wait.
+    /// The storage nodes that have reported, plus those waiting to be added.
     fn running_nodes(&self, status: &GetStatusResponse) -> Result<Vec<StorageNode>> {
         let has_reported = |node: &StorageNode| {
             status.nodes.iter().any(|it| it.reachable && it.id == node.id.to_string())
@@ -187,7 +187,7 @@ impl Operator<'_> {
             let machine = record.iter().flat_map(|record| &record.added).find(|(_, it)| {
                 (&it.node.id, &it.node.public_key) == (&waiting.id, &waiting.public_key)
             });
-            // With a cluster directory, a server's word is not needed.
+            // With a cluster directory, accept only the nodes that it lists.
             if record.is_some() && machine.is_none() {
                 self.told(&format!(
                     "ignoring {}, which is not from `coffer cluster add-machine`",

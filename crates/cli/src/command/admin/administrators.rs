@@ -1,5 +1,5 @@
-//! `coffer admin`: who the administrators are, and how several of them sign one record: the first makes a
-//! proposal, each next one looks at it and adds a signature, and whoever comes last submits it.
+//! `coffer admin`: manages administrators and multi-signature proposals. One administrator creates a proposal, others
+//! review and sign it, and anyone submits it once it has a quorum.
 
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ use crate::command::admin::{
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// A proposal is no secret.
+/// File mode of a proposal, which contains no secrets.
 const PROPOSAL_FILE: u32 = 0o644;
 
 /// `coffer admin`
@@ -308,7 +308,7 @@ fn say(global: &Global, in_force: &InForce, review: &Review, file: &Path) {
     }
 }
 
-/// The file is replaced at once, so that a signature that was there is never lost.
+/// Replaces the file atomically, so that existing signatures cannot be lost.
 fn write_signed(proposal: &Proposal, file: &Path, sign_to: Option<&Path>) -> Result<()> {
     match sign_to {
         Some(other) => write_new(other, &proposal.to_bytes()),

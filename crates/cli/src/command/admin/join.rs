@@ -1,4 +1,4 @@
-//! `coffer cluster auto-replace`: the standing policy by which a lost volume is replaced without an administrator.
+//! `coffer cluster auto-replace`: the policy for replacing a server that has lost its volume, without an administrator.
 
 use std::path::{Path, PathBuf};
 
@@ -16,9 +16,8 @@ use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::exit::Waits;
 
-/// A process is greeted every few seconds; a shorter silence says nothing.
+/// Servers are probed every few seconds, so a shorter delay would be meaningless.
 const SILENT_MS_MIN: u64 = 5_000;
-/// A longer one is no policy.
 const SILENT_MS_MAX: u64 = 30 * 86_400_000;
 
 /// `coffer join`
@@ -88,7 +87,7 @@ async fn set(
     }
     let mut operator = Operator::new(global, admin).await?;
     let former = operator.cluster.descriptor().replacement.clone();
-    // The processes of a `coffer dev` cluster find it there.
+    // The servers of a `coffer dev` cluster read the token from this file.
     let of_dev = operator.dir.as_deref().map(bootstrap::token_file);
     let file = token_out.or_else(|| of_dev.filter(|_| former.is_none()));
     let (join_token, made) = match (file, former) {
@@ -102,7 +101,7 @@ async fn set(
     if let (Err(error), Some(made)) = (&changed, &made)
         && !error.is::<Waits>()
     {
-        // A token that no policy names, nor a proposal, is good for nothing.
+        // Remove the token, since neither a policy nor a proposal refers to it.
         remove(made)?;
     }
     changed?;
@@ -113,7 +112,7 @@ async fn set(
     Ok(())
 }
 
-/// Writes a new join token, and gives its hash. One that is there is not overwritten: its policy may count.
+/// Writes a new join token and returns its hash. Never overwrites a token, which may still be valid.
 fn write_token(file: &Path) -> Result<coffer_model::hash::Hash> {
     if file.exists() {
         bail!("{} already exists; remove it or choose another file", file.display());

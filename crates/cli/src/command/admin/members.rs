@@ -1,4 +1,4 @@
-//! `coffer member`: metadata members come and go.
+//! `coffer member`: lists, adds, replaces, removes and restores metadata members.
 
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};

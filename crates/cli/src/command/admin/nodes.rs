@@ -1,4 +1,4 @@
-//! `coffer node` and `coffer layout`: storage nodes come and go, and chunks move accordingly.
+//! `coffer node` and `coffer layout`: adds, drains and removes storage nodes, and rebalances their data.
 
 use std::time::{Duration, Instant};
 
@@ -18,11 +18,10 @@ use crate::context::Console;
 use crate::provision::bootstrap::Role;
 use crate::ui::args::Global;
 
-/// How long a new process may take until it reports.
+/// Timeout for a new node's first heartbeat.
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
-/// Moving chunks may take long; with no progress for this long, something is in the way.
+/// Waiting for a rebalance fails after this long without progress.
 const STUCK_AFTER: Duration = Duration::from_secs(600);
-/// How often progress is looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// How long a command stays.
@@ -332,7 +331,7 @@ impl Operator<'_> {
         if wait.wait { self.wait_for_copies().await } else { Ok(()) }
     }
 
-    /// Waits until every node has proven its share, which is when no former layout is left.
+    /// Waits until every node has verified its data, at which point no previous layout remains.
     async fn wait_for_copies(&self) -> Result<()> {
         let (mut said, mut moved) = (String::new(), Instant::now());
         loop {
@@ -342,8 +341,8 @@ impl Operator<'_> {
             let proven = in_layout().filter(|node| node.proven_layout == status.layout_version);
             let (proven, all) = (proven.count(), in_layout().count());
             let now = format!("{missing} chunks to fetch, {proven} of {all} nodes verified");
-            // Each proof says that nothing was missing up to a position. What is being written meanwhile is
-            // always on its way to some node.
+            // Do not wait for zero missing chunks: a node verifies up to a feed position, and concurrent writes are
+            // always in flight to some node.
             if status.former_layouts == 0 {
                 self.told("rebalancing complete");
                 return Ok(());
@@ -381,7 +380,7 @@ impl Operator<'_> {
     }
 }
 
-/// Whether two layouts give the same nodes the same partitions, in whatever order.
+/// Whether two layouts assign each partition to the same nodes, in any order.
 fn same_places(left: &Layout, right: &Layout) -> bool {
     left.partitions().all(|partition| {
         let holders = |layout: &Layout| {

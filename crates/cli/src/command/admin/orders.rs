@@ -1,4 +1,4 @@
-//! `coffer order`: what administrators decide for the whole cluster beyond who belongs to it.
+//! Signed cluster-wide settings (orders): retention, purge hold, quotas, invites and suspensions.
 
 use anyhow::{Context, Result};
 use clap::Subcommand;
@@ -168,7 +168,7 @@ pub(crate) async fn order(global: Global, command: OrderCommand) -> Result<()> {
             let ms = milliseconds(&expires)?;
             let mut operator = Operator::new(&global, admin).await?;
             let (secret, carried) = invite(&mut operator, ms).await?;
-            // Where others have to sign as well, this machine is the only one that knows the invite.
+            // Print the invite even if more signatures are needed: only this machine knows it.
             let is_made = match &carried {
                 Ok(()) => true,
                 Err(error) => error.downcast_ref::<Waits>().is_some(),
@@ -194,7 +194,7 @@ async fn suspend(global: &Global, user: &str, suspended: bool, admin: AdminArgs)
     Ok(())
 }
 
-/// Makes an invite for `ms` from now, and says how ordering it went.
+/// Creates an invite that is valid for `ms`. Returns its secret and the result of submitting the order.
 pub(crate) async fn invite(operator: &mut Operator<'_>, ms: u64) -> Result<(String, Result<()>)> {
     let mut secret = [0; 24];
     getrandom::fill(&mut secret).context("cannot get random bytes from the operating system")?;

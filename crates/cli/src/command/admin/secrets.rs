@@ -20,7 +20,7 @@ use crate::provision::endpoint::endpoint;
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// The key of the secrets for login.
+/// Name of the secret that holds the OPAQUE server setup.
 const LOGIN_SECRETS: &str = "opaque.setup";
 /// A cluster that is down must not hold up the upgrade that repairs it.
 const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -55,7 +55,7 @@ fn release_of(text: &str) -> Result<Release, serde_json::Error> {
     serde_json::from_str(text)
 }
 
-/// Makes the secrets a new cluster begins with, where there are none.
+/// Generates a new cluster's secrets, unless they already exist.
 pub(crate) async fn cluster_secrets(global: &Global, args: ClusterSecretsArgs) -> Result<()> {
     if let (Some(from), Some(to)) = (&args.copy_of, &args.dir) {
         return copy_some(from, to, &args.only);
@@ -119,7 +119,7 @@ async fn registration(global: &Global) -> Registration {
     }
 }
 
-/// Makes the folder, if it is not there; it is there with everything in it or not at all.
+/// Creates the directory with all secrets atomically, or checks that an existing one is complete.
 fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) -> Result<Ensured> {
     if dir.exists() {
         for key in contents.keys() {
@@ -143,8 +143,8 @@ fn ensure_folder(dir: &Path, contents: &BTreeMap<String, Zeroizing<Vec<u8>>>) ->
     Ok(Ensured::Made)
 }
 
-/// What the folder had before of these files is replaced, because a certificate authority may have changed; but not the
-/// secrets for login, without which the passwords of all users are wrong.
+/// Copies the selected secrets. Existing copies are replaced, because the CA may have changed. The OPAQUE setup is
+/// never replaced, because that would invalidate every password.
 fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
     for file in files {
         let stays = file.components().all(|part| matches!(part, Component::Normal(_)));
@@ -173,12 +173,12 @@ fn copy_some(from: &Path, to: &Path, files: &[PathBuf]) -> Result<()> {
     Ok(())
 }
 
-/// An administrator's key is given by its folder.
+/// The relative path of a secret. The administrator key has its own directory.
 fn file_of(key: &str) -> PathBuf {
     if key == ADMINISTRATOR { Path::new(key).join("identity") } else { PathBuf::from(key) }
 }
 
-/// What the account of `coffer try` is called.
+/// The user name of the smoke test's account.
 pub(crate) const TEST_USER: &str = "coffer-try";
 
 pub(crate) fn random_password() -> Result<Zeroizing<String>> {

@@ -1,4 +1,4 @@
-//! `coffer try`: stores a file in a running cluster, reads it back and removes it.
+//! `coffer smoke-test`: uploads a file to a running cluster, reads it back and removes it.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -16,15 +16,15 @@ use crate::command::admin::{Operator, invite};
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// A file of several chunks, the last one not full.
+/// Spans several chunks and ends in a partial one.
 const TEST_BYTES: usize = (5 << 20) + 321;
 
-/// A cluster that was founded a moment ago may still be getting ready.
+/// How long to retry, since a new cluster may still be starting.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 const INVITE_MS: u64 = 600_000;
 
-/// The account with which a cluster is tried.
+/// The smoke test's credentials.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Account {
     pub(super) user: String,
@@ -42,7 +42,7 @@ pub(crate) struct TryArgs {
     admin: Option<PathBuf>,
 }
 
-/// Puts a sealed file into the cluster, gets it back, compares, and removes it again.
+/// Uploads a file, downloads and compares it, then removes it.
 pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
     let text = Zeroizing::new(
         std::fs::read(&args.account)
@@ -98,7 +98,7 @@ pub(crate) async fn try_out(global: Global, args: TryArgs) -> Result<()> {
     Ok(())
 }
 
-/// What a cluster answers that is still getting ready.
+/// Whether the error may mean that the cluster is still starting.
 fn is_not_yet(error: &anyhow::Error) -> bool {
     matches!(
         error.downcast_ref::<ClientError>(),
@@ -112,11 +112,11 @@ async fn open(global: &Global, account: &Account, admin: Option<&Path>) -> Resul
     };
     let authority = global.ca.clone().map_or(Authority::Pinned, Authority::PemFile);
     let endpoint = Endpoint { server, server_name: global.server_name.clone(), authority };
-    // A try leaves nothing behind on this machine.
+    // Keep no local state.
     let engine = Engine::connect(&endpoint, StateDir::nowhere()).await?;
     let user: UserName = account.user.parse()?;
     let state = match engine.login(&user, &account.password).await {
-        // Nobody can tell a wrong password from a user who is not there.
+        // An unknown user is indistinguishable from a wrong password, so try to register.
         Err(ClientError::WrongPassword) => {
             let invite = match admin {
                 Some(admin) => {
@@ -143,7 +143,7 @@ pub(crate) fn random<const COUNT: usize>() -> Result<[u8; COUNT]> {
     Ok(bytes)
 }
 
-/// Bytes that nobody has put before.
+/// Random, unique file content.
 fn content() -> Result<Vec<u8>> {
     let mut content = vec![0; TEST_BYTES];
     getrandom::fill(&mut content).context("cannot get random bytes from the operating system")?;

@@ -1,5 +1,5 @@
-//! What a proposal would change, in words: a person decides by them whether to sign. So every field of what
-//! is signed is named here, and what is not understood cannot be left out.
+//! Describes a proposal's changes for review. Administrators sign based on this text, so it must cover every signed
+//! field, including unexpected changes.
 
 use std::path::Path;
 
@@ -16,12 +16,12 @@ use serde_json::{Value, json};
 
 use crate::ui::output::{self, bytes_text, time_text};
 
-/// What the cluster has now, as far as a proposal is about it.
+/// The current settings with which a proposal is compared.
 pub(super) struct InForce {
     cluster: ClusterId,
     descriptor: Descriptor,
     retention_ms: u64,
-    /// The quota of homes that have none of their own.
+    /// The default quota.
     quota_bytes: Option<u64>,
 }
 
@@ -96,7 +96,7 @@ impl InForce {
     }
 }
 
-/// A proposal for people.
+/// Formats a proposal's changes and signatures as text.
 pub(super) fn proposal_text(review: &Review, changes: &[String]) -> String {
     let mut text = match &review.proposed {
         Proposed::Descriptor(next) => format!("descriptor {} proposes:", next.number),
@@ -116,7 +116,7 @@ pub(super) fn proposal_text(review: &Review, changes: &[String]) -> String {
     text
 }
 
-/// What programs are told of a proposal and its signatures.
+/// Formats a proposal and its signatures as JSON.
 pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
     let keys = |keys: &[PublicKey]| keys.iter().map(ToString::to_string).collect::<Vec<_>>();
     let (what, number) = match &review.proposed {
@@ -131,8 +131,8 @@ pub(super) fn signatures_json(review: &Review, file: &Path) -> Value {
 }
 
 fn descriptor_changes(cluster: &ClusterId, now: &Descriptor, next: &Descriptor) -> Vec<String> {
-    // Every field is taken out by name, so that a new one cannot be forgotten here. Number and former were
-    // compared already.
+    // Destructure exhaustively, so that a new field cannot be overlooked. The number and the link to the previous
+    // descriptor have already been checked.
     let Descriptor {
         suite,
         number: _,
@@ -245,7 +245,7 @@ fn nodes_changes(now: &[StorageNode], next: &[StorageNode], lines: &mut Vec<Stri
     }
 }
 
-/// What is in the one list and not in the other.
+/// The items of `from` that are not in `to`.
 fn gone<'a, T: PartialEq>(from: &'a [T], to: &'a [T]) -> impl Iterator<Item = &'a T> {
     from.iter().filter(|item| !to.contains(item))
 }

@@ -1,4 +1,4 @@
-//! The file with a secret backup key.
+//! Generates and reads the secret backup key file.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -14,7 +14,7 @@ use zeroize::Zeroizing;
 
 use crate::context::Console;
 
-/// Allows for comments.
+/// Size limit of a key file; leaves space for comments.
 const FILE_BYTES_MAX: usize = 16 << 10;
 
 /// `coffer backup key`
@@ -55,7 +55,7 @@ fn create(path: &Path) -> io::Result<BackupKey> {
         file.sync_all()?;
         sync_directory(std::path::absolute(path)?.parent().unwrap_or(path))
     };
-    // A partial file would be taken for a key by the next run.
+    // Remove a partial file, which the next run would mistake for a key.
     write().inspect_err(|_| drop(std::fs::remove_file(path)))?;
     Ok(key)
 }

@@ -14,7 +14,7 @@ pub(super) async fn replay(records: &mut Records<'_>, replay: &mut Replay) -> Re
             Record::Changes(bytes) => replay.changes(&bytes),
             Record::Verified(point) => replay.expect(&point),
         })?;
-        // Lets a signal interrupt a file that is buffered.
+        // Yield, so that a signal can interrupt the replay of buffered records.
         yield_now().await;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! `coffer df`: how much space there is for chunks, and on the volumes of metadata members.
+//! `coffer df`: used and free space on storage nodes and metadata members.
 
 use std::fmt::Display;
 
@@ -44,7 +44,7 @@ fn value(status: &GetStatusResponse) -> Value {
 fn table(status: &GetStatusResponse) -> String {
     let mut lines = vec![line("storage node", "MiB", "used", "free", "%")];
     lines.extend(status.nodes.iter().map(|node| {
-        // Without a word of its volume, what it holds is all that is known.
+        // If a node does not report its volume, only its used bytes are known.
         row(&node.id, health::space_of_node(node), Some(node.used_bytes))
     }));
     lines.push(line("metadata member", "MiB", "used", "free", "%"));
@@ -53,7 +53,7 @@ fn table(status: &GetStatusResponse) -> String {
     lines.join("\n")
 }
 
-/// The volume of a member, with all that is on it.
+/// The size and free space of a member's whole volume.
 fn volume_of(member: &MemberStatus) -> Option<Space> {
     let process = member.process.filter(|process| process.volume_size_bytes > 0)?;
     Some(Space { bytes: process.volume_size_bytes, free_bytes: process.volume_free_bytes })
@@ -86,8 +86,7 @@ mod tests {
     use super::*;
     use coffer_health::samples::{process, well};
 
-    /// Goal: the space is what volumes hold, and a disk of a member is shown as well. Method: one node on a volume that
-    /// is smaller than it offers, one that tells nothing.
+    /// One node's volume is smaller than its configured capacity, and another node does not report its volume.
     #[test]
     fn space_is_that_of_the_volumes() {
         let mut status = well();
@@ -104,7 +103,7 @@ mod tests {
         assert_eq!(row(7), ["3", "100", "75", "25", "75%"], "{page}");
         let told = value(&status);
         assert_eq!(told["nodes"][0]["free_bytes"], 300 << 20);
-        assert_eq!(told["nodes"][0]["capacity_bytes"], 1u64 << 40, "what was there before stays");
+        assert_eq!(told["nodes"][0]["capacity_bytes"], 1u64 << 40, "the configured capacity is still reported");
         assert_eq!(told["members"][2]["volume_free_bytes"], 25 << 20);
     }
 }

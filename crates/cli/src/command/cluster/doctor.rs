@@ -1,5 +1,5 @@
-//! `coffer doctor`: looks at one thing after another, and says of each whether it is well, and if not what
-//! to do. Facts are gathered first ([`gather`]); what they mean is decided by [`checks`], values to values.
+//! `coffer doctor`: runs diagnostics and suggests fixes. [`gather`] collects the facts; [`checks`] is a pure function
+//! that evaluates them.
 
 use anyhow::Result;
 use coffer_client::{VerificationStatus, way_out};
@@ -16,56 +16,55 @@ use coffer_health::{self as health, CLOCKS_DIFFER_MS, Finding, Layout, Level, Pr
 
 mod gather;
 
-/// Checks that stay unconfirmed for this long are being blocked, or a member is missing.
+/// Cross-checks that stay unconfirmed for this long are being blocked, or a member is down.
 const PENDING_MS_MAX: u64 = 10 * 60 * 1000;
 
-/// What was found out.
+/// The inputs to the checks.
 struct Facts {
     version: &'static str,
     servers: Vec<Server>,
-    /// What the cluster says of itself, by the first server that could tell.
+    /// The cluster status, from the first gateway that returned one.
     status: Option<Result<GetStatusResponse, String>>,
     now_ms: u64,
     session: Login,
-    /// Whether the cluster takes the session, where it was asked.
+    /// Whether the cluster accepts the session; `None` if not tested.
     taken: Option<Result<(), String>>,
-    /// What this machine has verified, where there is a session.
+    /// This machine's verification state, if logged in.
     verified: Option<VerificationStatus>,
-    /// Where sessions are kept, and whether that is memory.
+    /// The session file's path, and whether it is on a memory file system.
     memory: (String, bool),
-    /// Where the rest is remembered, and its mode, if it is there.
+    /// The state directory's path, and its mode if it exists.
     state: (String, Option<u32>),
-    /// What is there and cannot be read.
+    /// The first unreadable path in the state directory.
     unreadable: Option<String>,
 }
 
-/// One gateway. What could not be looked at, because of what was wrong before, is none.
+/// Probe results for one gateway. A field is `None` if an earlier step failed.
 #[derive(Default)]
 struct Server {
-    /// `host:port`, as it was given.
+    /// `host:port`, as specified.
     address: String,
-    /// Whether its name leads to an address, and a connection is taken there.
+    /// Results of name resolution and of the TCP connection.
     resolved: Option<Result<(), String>>,
     connected: Option<Result<(), String>>,
-    /// The certificate that it shows, if that is good.
+    /// The validity period of its certificate, or why it is not trusted.
     shown: Option<Result<Validity, ShownError>>,
-    /// Whether the expected cluster answers; its version.
+    /// The gateway's version, if it belongs to the expected cluster.
     answered: Option<Result<String, String>>,
-    /// What the gateway says of itself.
+    /// The gateway's own process status.
     process: Option<ProcessStatus>,
 }
 
-/// What the session file is.
+/// The state of the session file.
 enum Login {
-    /// There is none.
     No,
-    /// A session of this user, until then.
+    /// The session's user and expiry time in Unix milliseconds.
     Until(String, u64),
-    /// It is refused.
+    /// The session file is unusable.
     Refused(String),
 }
 
-/// One thing that was looked at.
+/// A named diagnostic and its result.
 struct Check {
     name: &'static str,
     outcome: Outcome,
@@ -74,7 +73,7 @@ struct Check {
 enum Outcome {
     Well(String),
     Found(Vec<Finding>),
-    /// It could not be looked at, because of what was wrong before.
+    /// Not run, because an earlier check failed.
     Skipped,
 }
 
@@ -82,12 +81,12 @@ fn wrong(what: impl Into<String>, fix: impl Into<String>) -> Outcome {
     Outcome::Found(vec![Finding::problem(what, fix)])
 }
 
-/// Well, if nothing was found.
+/// The findings, or success with the given detail if there are none.
 fn unless(found: Vec<Finding>, well: impl Into<String>) -> Outcome {
     if found.is_empty() { Outcome::Well(well.into()) } else { Outcome::Found(found) }
 }
 
-/// What the facts mean, in the order somebody would look.
+/// Evaluates all checks, in troubleshooting order.
 fn checks(facts: &Facts) -> Vec<Check> {
     let mut all = Vec::new();
     let mut check = |name, outcome| all.push(Check { name, outcome });
@@ -150,7 +149,7 @@ fn checks(facts: &Facts) -> Vec<Check> {
     all
 }
 
-/// What was found at any of the servers; if nothing was, how those do that could be looked at.
+/// Runs a check on every gateway and merges the outcomes. Any finding overrides the successes.
 fn each(servers: &[Server], look: impl Fn(&Server) -> Outcome) -> Outcome {
     let (mut found, mut well) = (Vec::new(), Vec::new());
     for server in servers {
@@ -307,14 +306,14 @@ fn answer(Server { address, shown, answered, .. }: &Server) -> Outcome {
 fn version(ours: &str, server: &Server) -> Outcome {
     match &server.answered {
         Some(Ok(theirs)) if theirs == ours => Outcome::Well(format!("both {ours}")),
-        // The formats carry versions of their own; another program version is no fault by itself.
+        // Formats are versioned separately, so a version mismatch is not itself a problem.
         Some(Ok(theirs)) => Outcome::Well(format!("client {ours}, cluster {theirs}")),
         _ => Outcome::Skipped,
     }
 }
 
-/// The clock of this machine. Log time, all that some servers tell, stands still while nothing happens, so only a clock
-/// behind it tells something.
+/// Checks this machine's clock. Some servers report only log time, which stands still while the cluster is idle; then
+/// only a local clock that is behind can be detected.
 fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let theirs = health::clock(status);
     let ahead_ms = i64::try_from(i128::from(facts.now_ms) - i128::from(theirs)).unwrap_or(i64::MAX);
@@ -331,7 +330,7 @@ fn clock(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     Outcome::Found(vec![health::clock_finding(what, ahead_ms)])
 }
 
-/// All that has told how it does. Each gateway that was asked is named by its address.
+/// The status of every server that reported one. Probed gateways are named by their address.
 fn processes(facts: &Facts, status: &GetStatusResponse) -> Vec<Process> {
     let gateway =
         |server: &Server| Some(Process::new(Role::Gateway, &server.address, "", server.process?));
@@ -339,7 +338,7 @@ fn processes(facts: &Facts, status: &GetStatusResponse) -> Vec<Process> {
     others.chain(facts.servers.iter().filter_map(gateway)).collect()
 }
 
-/// Of the processes, and what is shown here where a proxy ends TLS in front of a gateway.
+/// Checks the servers' certificates, and those of any TLS-terminating proxy in front of a gateway.
 fn certificates(facts: &Facts, status: &GetStatusResponse) -> Outcome {
     let mut all = processes(facts, status);
     for Server { address, shown, process, .. } in &facts.servers {
@@ -370,7 +369,7 @@ fn layout(status: &GetStatusResponse) -> Outcome {
     })
 }
 
-/// How many findings there are of a level.
+/// Counts the findings of one level.
 fn count(checks: &[Check], level: Level) -> usize {
     let found = checks.iter().map(|check| match &check.outcome {
         Outcome::Found(found) => health::count(found, level),
@@ -379,7 +378,7 @@ fn count(checks: &[Check], level: Level) -> usize {
     found.sum()
 }
 
-/// The whole page; or only what was found, if it is to be `quiet`.
+/// Formats the report; with `quiet`, only problems and warnings.
 fn text(checks: &[Check], quiet: bool) -> String {
     let mut lines = Vec::new();
     for Check { name, outcome } in checks {
@@ -436,7 +435,8 @@ fn json(checks: &[Check]) -> Value {
 }
 
 impl Console {
-    /// Looks at everything. A problem is an error; with `quiet` a warning is one as well, and nothing else is said.
+    /// Runs all checks and fails on a problem. With `quiet`, also fails on a warning, and prints nothing if there is
+    /// neither.
     pub(crate) async fn doctor(&self, quiet: bool) -> Result<()> {
         let checks = checks(&self.gather().await?);
         let is_warned = count(&checks, Level::Warning) > 0;

@@ -1,5 +1,5 @@
-//! `coffer status` and its narrower sisters: one question to the cluster, shown so that a tired person
-//! sees first what is wrong.
+//! `coffer status` and the other views of the cluster status: repair, scrub, nodes, members and layout. Problems are
+//! printed first.
 
 use std::fmt::Write as _;
 use std::time::{Duration, Instant};
@@ -14,21 +14,21 @@ use crate::ui::args::PathArg;
 use crate::ui::output::{self, size_text};
 use coffer_health::{self as health, Finding, Layout, Level, Pace, Progress, Space, span_text};
 
-/// Between two looks, to see how fast something moves.
+/// Interval between the samples that measure repair speed.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// Characters of the bar that shows how full the cluster is.
+/// Width of the usage bar in characters.
 const BAR_WIDTH: u64 = 30;
 
-/// What was seen: the latest status, and the pace of each of its nodes.
+/// The latest cluster status, with each node's repair rate.
 struct Seen {
     status: GetStatusResponse,
     paces: Vec<Option<Pace>>,
-    /// The path that was asked for, and which nodes were reached; none where it was not looked.
+    /// The configured route and the reachability of the nodes; `None` if not probed.
     path: Option<(PathArg, Option<Reach>)>,
 }
 
 impl Console {
-    /// Looks once, and on where something is in progress, until it shows how fast.
+    /// Fetches the status. If a repair is in progress, keeps sampling until its rate is known.
     async fn look(&self) -> Result<Seen> {
         let (mut status, began) = (self.cluster_status().await?, Instant::now());
         let elapsed_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -49,7 +49,7 @@ impl Console {
         Ok(())
     }
 
-    /// What is missing and how fast it comes.
+    /// `coffer repair status`: missing replicas and the repair rate.
     pub(crate) async fn repair_status(&self) -> Result<()> {
         let seen = self.look().await?;
         let nodes = seen.status.nodes.iter().zip(&seen.paces);
@@ -75,7 +75,7 @@ impl Console {
         Ok(())
     }
 
-    /// What reading everything back has found.
+    /// `coffer scrub status`: corrupt chunks found by scrubbing.
     pub(crate) async fn scrub_status(&self) -> Result<()> {
         let status = self.cluster_status().await?;
         let bad: u64 = status.nodes.iter().map(|node| node.quarantined_chunks).sum();
@@ -273,7 +273,7 @@ impl Seen {
         text
     }
 
-    /// What is being done, node by node; empty when nothing is.
+    /// Repair progress for each node; empty if nothing is being repaired.
     fn progress(&self) -> String {
         let mut text = String::new();
         for (node, pace) in self.status.nodes.iter().zip(&self.paces) {
@@ -296,7 +296,7 @@ impl Seen {
     }
 }
 
-/// By which way chunks go from here: straight to the nodes if all of them that take clients were reached.
+/// The effective route for file data: direct if every node with a client port is reachable.
 fn path_taken(path: PathArg, reach: Option<Reach>) -> &'static str {
     match (path, reach) {
         (PathArg::Direct, _) => "direct",
@@ -333,7 +333,7 @@ fn layout_text(status: &GetStatusResponse) -> String {
     }
 }
 
-/// How full the storage nodes are together.
+/// Formats the total space usage of the storage nodes.
 fn space_text(status: &GetStatusResponse) -> String {
     let (Space { bytes, free_bytes }, known) = health::space_of_all(status);
     let nodes = status.nodes.len();
@@ -413,7 +413,7 @@ fn member_json(member: &MemberStatus) -> Value {
     })
 }
 
-/// What a process says of itself, as far as it tells.
+/// A process's status as JSON. Unreported (zero) values become null.
 fn process_json(process: &ProcessStatus) -> Value {
     let told = |value: u64| (value != 0).then_some(value);
     let volume = told(process.volume_size_bytes);
@@ -500,7 +500,7 @@ mod tests {
         assert!(told.starts_with("1 problem\n! storage node 2 is missing 500 chunks\n"), "{told}");
         assert!(told.contains("> storage node 2: 500 to fetch, 4 per second, about 2 min left"));
         assert!(page(&status, None).contains("no progress"));
-        // Nothing filled in is no reason to divide by it.
+        // An empty status must not cause a division by zero.
         assert!(page(&GetStatusResponse::default(), None).contains("space     unknown"));
     }
 

@@ -17,14 +17,14 @@ pub(crate) async fn run(console: &Console) -> Result<()> {
     match &theirs {
         Ok(None) => {}
         Ok(Some(theirs)) => text += &format!("\ncluster {theirs}"),
-        // Our own version was asked for first; it is told whether or not the cluster is there.
+        // Print the client's version even if the cluster is unreachable.
         Err(error) => text += &format!("\ncluster unknown: {error}"),
     }
     console.show(&json!({ "version": ours, "cluster": theirs.ok().flatten() }), &text);
     Ok(())
 }
 
-/// The cluster that was named, or that a session knows; none where there is neither.
+/// Connects to the cluster given by `--server` or the session; `None` if there is neither.
 async fn known_engine(console: &Console) -> Result<Option<Engine>> {
     if console.global.server.is_some() {
         return Ok(Some(console.engine().await?));

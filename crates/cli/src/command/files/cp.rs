@@ -31,7 +31,7 @@ impl Cp {
         console
             .in_session(async |session| {
                 let target = into_directory(&self.target, self.sources.len());
-                // All sources go to the directory that the first one finds.
+                // Pin the target directory when the first source resolves it, so that all sources go to the same one.
                 let mut pinned: Option<Session> = None;
                 let one = async |source: &String| {
                     let from = path(source)?;

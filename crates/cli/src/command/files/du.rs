@@ -58,7 +58,7 @@ impl Du {
             (visit.stat.length, own.copied().unwrap_or_default(), visit)
         };
         let (first, mut walk) = session.walk_tree(&path, usize::MAX).await?;
-        // The directories above the present name, with what was summed up in each so far.
+        // Stack of the current entry's ancestors, each with its running totals.
         let mut open = vec![sizes(first)];
         loop {
             let visit = walk.next().await?;
@@ -69,7 +69,7 @@ impl Du {
                     *above += bytes;
                     *past_above += past;
                 } else if let Some(history) = &history {
-                    // It includes what the path itself held before.
+                    // The total includes earlier items at the root path itself.
                     past = history.total;
                 }
                 if open.is_empty() || (done.stat.kind == Kind::Directory && !self.summarize) {

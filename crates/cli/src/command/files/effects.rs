@@ -7,14 +7,14 @@ use serde_json::{Value, json};
 use crate::context::Console;
 use crate::ui::output;
 
-/// Says who is about to gain access.
+/// Prints who is about to gain access.
 pub(crate) fn announce(planned: &[AccessEffect]) {
     for effect in planned {
         say(&effect.path, &effect.gained, "will gain access");
     }
 }
 
-/// Says what a command did beyond the `announced` gains.
+/// Prints a command's effects, except the gains that were already `announced`.
 pub(crate) fn report(done: &Effects, announced: &[AccessEffect]) {
     for effect in &done.access {
         say(&effect.path, &effect.lost, "lost access");
@@ -30,7 +30,7 @@ pub(crate) fn report(done: &Effects, announced: &[AccessEffect]) {
     report_skipped(done);
 }
 
-/// Says who would lose or gain access.
+/// Prints who would lose or gain access.
 pub(crate) fn report_planned(planned: &[AccessEffect]) {
     for effect in planned {
         say(&effect.path, &effect.lost, "would lose access");
@@ -38,7 +38,7 @@ pub(crate) fn report_planned(planned: &[AccessEffect]) {
     }
 }
 
-/// Says what a command would do, and prints `result` with the same as JSON.
+/// Prints the planned effects, and adds them to the JSON `result`.
 pub(crate) fn report_dry_run(console: &Console, planned: &Effects, mut result: Value) {
     report_planned(&planned.access);
     for path in &planned.restricted {

@@ -122,10 +122,10 @@ impl Get {
     }
 }
 
-/// Where files go on this machine.
+/// The local destination.
 struct Target {
     path: PathBuf,
-    /// Whether it takes them under their own names, in any case.
+    /// Whether each source always goes inside `path`, under its own name.
     takes_names: bool,
 }
 
@@ -167,7 +167,7 @@ async fn print_file(session: &Session, from: &RemotePath, version: Option<u64>) 
     let mut out = stdout();
     while let Some(piece) = reader.next().await? {
         if let Err(error) = out.write_all(&piece).await {
-            // Whoever read has had enough, as with `| head`.
+            // The reader has closed the pipe, as `| head` does.
             if error.kind() == std::io::ErrorKind::BrokenPipe {
                 return Ok(());
             }

@@ -60,7 +60,7 @@ impl Ls {
             .await
     }
 
-    /// What is in a directory, or the one file of that path.
+    /// The entries of a directory, or a single entry if `path` is a file.
     async fn entries(&self, session: &Session, path: &RemotePath) -> Result<Vec<EntryInfo>> {
         match (session.list(path, self.deleted).await, path.names().last()) {
             (Err(ClientError::NotADirectory { .. }), Some(name)) => {

@@ -22,7 +22,7 @@ use crate::ui::output;
 use crate::ui::path::path;
 use coffer_health as health;
 
-/// How often the mount looks for signs of ransomware and saves what it has verified.
+/// Interval for checking for signs of ransomware and saving verification state.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 const FREE_SPACE_EVERY: Duration = Duration::from_secs(60);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
@@ -105,7 +105,7 @@ fn stop_on_hangup(shutdown: &Shutdown) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Gives the error the type that decides the exit code.
+/// Converts the error to the type that determines the exit code.
 fn typed(error: MountError) -> anyhow::Error {
     match error {
         MountError::Client(error) => error.into(),
@@ -130,7 +130,7 @@ async fn watch(session: &Session, free_space: &FreeSpace) {
         tokio::select! {
             _ = updates.tick() => update_free_space(session, free_space).await,
             _ = checks.tick() => {
-                // The end of the command saves them again, and reports a failure.
+                // Ignore errors: the command saves again on exit and reports a failure then.
                 session.save_marks().await.ok();
                 let warning = session.ransomware_warning().await;
                 if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {

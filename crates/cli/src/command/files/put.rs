@@ -61,13 +61,13 @@ impl Put {
         }
         let target = into_directory(&self.target, self.sources.len());
         let put = async |session: &Session| {
-            // As `mkdir -p`: what comes first must not decide whether the others find it.
+            // Create the target first, like `mkdir -p`, so that the result does not depend on the order of the sources.
             let mut pinned = None;
             if self.recursive && target.ends_with('/') {
                 let directory = path(&target)?;
                 if directory.split().is_some() {
                     session.mkdir(&directory, true).await?;
-                    // A later source must not create it again, without its access list.
+                    // Pin the directory, so that a later source cannot recreate it without its access list.
                     let id = session.stat(&directory).await?.directory;
                     pinned = id.map(|id| session.within(&directory, *id));
                 }
@@ -95,7 +95,7 @@ impl Put {
     async fn put_tree(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
         let progress = Arc::new(Progress::new("put", console.global.json));
         let mut remote = path(way.target)?;
-        // `.` has no name of its own: what is in it goes in.
+        // `.` has no name, so its contents go directly into the target.
         let is_home = remote.split().is_none() && way.source.file_name().is_some();
         if way.target.ends_with('/') || is_home {
             remote = below(&remote, local_name(way.source)?)?;
@@ -107,7 +107,7 @@ impl Put {
         told_tree(console, "uploaded", &report)
     }
 
-    /// Writes into a file that exists.
+    /// Overwrites part of an existing file, or appends to it.
     async fn write_part(&self, console: &Console, session: &Session, way: Way<'_>) -> Result<()> {
         let remote = path(way.target)?;
         let options = WriteOptions { if_version: self.if_version, ..WriteOptions::standard() };
@@ -164,7 +164,7 @@ impl Put {
     }
 }
 
-/// What goes where.
+/// One local source and its remote target.
 #[derive(Clone, Copy)]
 struct Way<'a> {
     source: &'a Path,
@@ -176,13 +176,13 @@ impl Way<'_> {
         self.source == Path::new("-")
     }
 
-    /// Whether it is one file, for which -r means nothing.
+    /// Whether the source is a single file, for which `-r` has no effect.
     fn is_single(&self) -> bool {
         self.is_from_stdin() || self.source.is_file()
     }
 }
 
-/// The last name of a path on this machine.
+/// The final component of a local path.
 fn local_name(path: &Path) -> Result<FileName, ClientError> {
     use std::os::unix::ffi::OsStrExt;
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
@@ -229,7 +229,7 @@ pub(crate) fn transfer_json(transfer: &Transfer) -> Value {
     })
 }
 
-/// Says what became of a tree. Some files that failed are an error of their own.
+/// Prints the summary of a tree transfer. Returns `Partial` if any file failed.
 pub(super) fn told_tree(console: &Console, verb: &str, report: &TreeReport) -> Result<()> {
     let mut value = transfer_json(&report.transfer);
     if let Value::Object(fields) = &mut value {

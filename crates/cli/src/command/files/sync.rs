@@ -1,4 +1,4 @@
-//! `coffer sync`: one tree becomes like another. Without --yes it only says what it would do.
+//! `coffer sync`: one-way synchronisation of a directory tree. Without `--yes`, only previews the changes.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -44,14 +44,13 @@ pub(crate) struct Sync {
     login: StayLoggedIn,
 }
 
-/// Which of both is remote.
 #[derive(Debug, PartialEq, Eq)]
 enum Direction {
     ToRemote,
     ToLocal,
 }
 
-/// A remote path begins with one of the homes that the user sees; exactly one of both has to.
+/// Infers the direction. Exactly one path must be remote, which means that it starts with a home visible to the user.
 fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, ClientError> {
     let is_remote = |text: &str| {
         let home = text.strip_prefix('/').map(|rest| rest.split('/').next().unwrap_or_default());
@@ -74,7 +73,7 @@ fn direction(homes: &[String], source: &str, target: &str) -> Result<Direction, 
     }
 }
 
-/// Shows differences as they are found, above the progress of what is done about them.
+/// Prints differences above the progress bar as they are found.
 pub(crate) struct Shown {
     pub(crate) progress: Progress,
     pub(crate) json: bool,
@@ -168,7 +167,7 @@ fn emptied_json(emptied: &Emptied) -> Value {
     json!({ "path": emptied.path, "deleted": emptied.deleted, "names": emptied.names })
 }
 
-/// Warns of local directories that lose more than half of their names.
+/// A warning about directories that lose more than half of their entries.
 fn emptied_text(report: &SyncReport, direction: &Direction) -> Option<String> {
     if report.emptied.is_empty() {
         return None;

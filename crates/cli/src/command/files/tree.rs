@@ -22,7 +22,7 @@ pub(crate) struct Tree {
     at: At,
 }
 
-/// A name that a walk through a tree has come to.
+/// Formats an entry of a tree walk as JSON.
 pub(crate) fn visit_json(visit: &Visit) -> Value {
     let mut value = stat_json(&visit.stat);
     if let Value::Object(fields) = &mut value {

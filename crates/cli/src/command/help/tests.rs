@@ -37,7 +37,7 @@ fn completions_and_man_pages_have_the_new_names() {
     assert!(dir.path().join("coffer-cluster-init.1").exists());
 }
 
-/// Everything that a command line means.
+/// Parses a command line and returns its normalised debug representation.
 fn parsed(line: &str) -> String {
     let words = std::iter::once("coffer").chain(line.split(' '));
     let cli = Cli::try_parse_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));

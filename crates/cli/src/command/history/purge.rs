@@ -16,7 +16,7 @@ use crate::ui::args::PasswordArgs;
 use crate::ui::output::{self, bytes_text, log_time_text, shell_word, time_text};
 use crate::ui::path::path;
 
-/// How long a login waits to learn of pending purges.
+/// Timeout of the check for pending purges at login.
 const MENTION_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
@@ -121,7 +121,8 @@ async fn pending(session: &Session, path: &RemotePath) -> Result<Vec<PendingPurg
     Ok(purges)
 }
 
-/// Tells a user who logs in of pending purges and rules, so that one made with a stolen password is noticed in time.
+/// Warns at login of pending purges and retention rules, so that one requested with a stolen password is noticed in
+/// time.
 pub(crate) async fn mention(session: &Session) {
     let check = async {
         let began_ms = session.expires().unix_ms().saturating_sub(SESSION_MS_MAX);
@@ -141,7 +142,7 @@ pub(crate) async fn mention(session: &Session) {
         }
         Ok::<_, ClientError>(())
     };
-    // The login has succeeded either way.
+    // Ignore errors: the login has already succeeded.
     tokio::time::timeout(MENTION_WITHIN, check).await.ok();
 }
 

@@ -140,7 +140,7 @@ impl Restore {
         Ok(())
     }
 
-    /// Shows what would change, asks, and does it.
+    /// Rolls back a directory: previews the changes, asks for confirmation and applies them.
     async fn set_back(
         &self,
         console: &Console,
@@ -167,10 +167,10 @@ impl Restore {
             not_applied(console, &plan, false);
             return Ok(());
         }
-        // Only what was announced is applied.
+        // Apply only the previewed changes.
         let mode = SetBackMode::ApplyPreviewed(self.keep_after.unwrap_or(plan.revision));
         let progress = shown(json);
-        // Whoever interrupts it needs this.
+        // Print the revision first, so that an interrupted restore can be undone.
         output::remark(&format!("revision before the restore: @{}", plan.revision));
         let done = session.restore_tree(remote, moment, mode, progress.clone()).await?;
         progress.progress.finish();

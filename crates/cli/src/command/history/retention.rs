@@ -62,7 +62,7 @@ impl RetentionCommand {
     }
 }
 
-/// Asks for the password, and opens the identity key with it.
+/// Prompts for the password and unlocks the identity key.
 pub(super) async fn unlock(
     console: &Console,
     session: &Session,

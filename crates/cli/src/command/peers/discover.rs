@@ -1,4 +1,4 @@
-//! `coffer discover`, and finding a cluster for who does not say where it is.
+//! `coffer discover`, and cluster discovery for commands that are run without `--server`.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal;
@@ -21,11 +21,11 @@ use tokio::time::timeout;
 use crate::context::Console;
 use crate::ui::output;
 
-/// How long announcements are listened for.
+/// How long to listen for mDNS announcements.
 const LISTEN_FOR: Duration = Duration::from_millis(1500);
-/// How long a cluster may take to answer that was met before. Then it is looked for elsewhere.
+/// Timeout for one address, after which others are tried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// Places that are tried together, and how long all of them may take.
+/// Addresses tried concurrently, and the timeout for all of them.
 const AT_ONCE: usize = 8;
 const REACH_WITHIN: Duration = Duration::from_secs(10);
 
@@ -76,8 +76,8 @@ pub(crate) struct ClusterArgs {
 }
 
 impl ClusterArgs {
-    /// The cluster of `--server`; else the one where the user has logged in before on this machine; else one that is announced on
-    /// the local network.
+    /// Connects to `--server` if given, else to a cluster that the user has logged in to from this machine, else to one
+    /// announced on the local network.
     pub(crate) async fn engine(&self, console: &Console, name: &UserName) -> Result<Engine> {
         if console.global.server.is_some() {
             return console.engine().await;
@@ -102,11 +102,11 @@ impl ClusterArgs {
         let met: Vec<&Pinned> = known.iter().filter(|it| found.contains_key(&it.cluster)).collect();
         let id = match (self.cluster, &met[..]) {
             (Some(id), _) if found.contains_key(&id) => id,
-            // The latest of those that are known is the likeliest, if the user is known there.
+            // Prefer the most recently used known cluster, if the user has an account there.
             (None, [first, ..]) if is_theirs(first) || same(&met) => first.cluster,
             _ => choose(&found)?,
         };
-        // Anybody can announce that a cluster is where it is not.
+        // Announcements are unauthenticated, so verify the cluster at each address.
         let pinned = known.iter().find(|it| it.cluster == id);
         let tried = found.remove(&id).unwrap_or_default().into_iter().map(|announced| {
             let state_dir = &state_dir;
@@ -152,7 +152,7 @@ async fn reach(console: &Console, endpoint: &Endpoint, state_dir: &StateDir) -> 
     }
 }
 
-/// Has a person compare the id of a cluster that was never met: whoever can announce one can make one.
+/// Asks the user to confirm an unknown cluster's ID, since anyone can create and announce a cluster.
 fn choose(found: &BTreeMap<ClusterId, Vec<Announcement>>) -> Result<ClusterId> {
     let nothing = "no server specified and no cluster found on the local network; pass --server HOST:PORT or set COFFER_SERVER";
     let Some((first, at)) = found.first_key_value() else {

@@ -14,7 +14,7 @@ use tokio_stream::StreamExt;
 use crate::context::Console;
 use crate::ui::output::{self, log_time_text, size_text};
 
-/// How long to wait before a stream that has ended begins again.
+/// Delay before reopening a stream that has ended.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
@@ -55,7 +55,7 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
         console.show(&value, &format!("{what:<8} {}", peer_line(peer)));
     };
     let mut events = Watching::of(session, false);
-    // Those of the stream before, until the next one has said who is there.
+    // After a reconnect, the previous stream's peers are kept until the new stream has sent its initial list.
     let (mut known, mut former) = (BTreeMap::new(), BTreeMap::new());
     loop {
         let Some(event) = events.next().await? else {
@@ -84,7 +84,7 @@ async fn follow(console: &Console, session: &Session) -> Result<()> {
     }
 }
 
-/// What happens among people's machines, also after the gateway or the leader that told it has gone.
+/// A stream of peer events that reconnects when the gateway or the leader fails.
 pub(crate) struct Watching<'a> {
     session: &'a Session,
     messages_only: bool,
@@ -97,7 +97,7 @@ impl<'a> Watching<'a> {
         Self { session, messages_only, events: None, began: false }
     }
 
-    /// The next event. None: it begins, once more if something ended it, and something may have been missed.
+    /// Returns the next event. `None` means that the stream has started or restarted, so events may have been missed.
     pub(crate) async fn next(&mut self) -> Result<Option<pb::WatchPeersResponse>, ClientError> {
         loop {
             let ended = match &mut self.events {

@@ -19,7 +19,7 @@ use crate::ui::output::{self, entry_mark, kind_name, size_text};
 use crate::ui::path::user;
 use crate::ui::progress::Progress;
 
-/// How often messages are looked for at least, where they are followed.
+/// With `--follow`, the inbox is polled at least this often.
 const LOOK_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
@@ -134,7 +134,8 @@ impl InboxArgs {
             let mut skipped = SkipReport::default();
             let mut events = Watching::of(session, true);
             loop {
-                // First the stream: what comes between the two is then told of. Of very many messages not each is.
+                // Subscribe before reading the inbox, so that no message is missed in between. Also poll, because a
+                // burst of messages may not raise an event for each.
                 let event = match timeout(LOOK_EVERY, events.next()).await {
                     Ok(event) => event?,
                     Err(_) => None,
@@ -149,7 +150,7 @@ impl InboxArgs {
     }
 }
 
-/// Shows messages: in one document, or each by itself.
+/// Prints the messages, either as one JSON document or one by one.
 async fn show_all(
     console: &Console,
     session: &Session,
@@ -168,7 +169,7 @@ async fn show_all(
         if wanted.is_all() && inbox.has_more {
             output::remark("showing only the most recent messages");
         }
-        // What cannot be noted would come again and again.
+        // Stop if the messages could not be marked as read: they would be returned forever.
         if !inbox.has_more || !inbox.is_noted || wanted.is_all() {
             return Ok(());
         }
@@ -214,7 +215,7 @@ fn message_json(message: &Message) -> Value {
 fn message_line(message: &Message) -> String {
     let to = message.group.as_ref().map_or_else(String::new, |group| format!(" to {group}"));
     let content = match &message.content {
-        // Only a line that begins at the left says who has sent something.
+        // Indent continuation lines, so that a message cannot forge a sender line.
         Incoming::Text(text) => text.trim_end().replace('\n', "\n    "),
         Incoming::File { name, kind, bytes, .. } => {
             format!(

@@ -18,11 +18,11 @@ use crate::ui::logging::LogArgs;
 use crate::ui::path::path;
 use crate::ui::{output, sizes};
 
-/// How often it is looked whether somebody has logged in.
+/// Poll interval while waiting for a login.
 const LOGIN_EVERY: Duration = Duration::from_secs(2);
-/// How long to wait before it is tried again to take part.
+/// Retry delay after a temporary error.
 const AGAIN_AFTER: Duration = Duration::from_secs(5);
-/// Chunks are kept up to this much where nobody says otherwise, or a tenth of what is free.
+/// Default cache size, capped at a tenth of the free space.
 const CACHE_BYTES: u64 = 10 << 30;
 
 #[derive(Debug, clap::Args)]
@@ -64,7 +64,7 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
-    /// Takes part whenever the user is logged in, until SIGTERM or SIGINT.
+    /// Runs the peer whenever the user is logged in, until SIGTERM or SIGINT.
     pub(crate) async fn run(self, console: &Console) -> Result<()> {
         let shutdown = Shutdown::new();
         shutdown.listen_for_signals().context("cannot listen for signals")?;
@@ -116,7 +116,7 @@ impl Peer {
                 Err(PeerError::Client(ClientError::SessionExpired | ClientError::NotLoggedIn)) => {
                     output::remark("session expired or revoked; waiting for you to log in again");
                     is_waiting = true;
-                    // Whoever logs in has another session.
+                    // Wait until a new login replaces the session.
                     let new_login = async {
                         while !shutdown.is_cancelled()
                             && console.session().is_ok_and(|it| it.expires() == expires)
@@ -173,7 +173,7 @@ async fn restart_on_new_login(session: Session, part: Shutdown) {
     part.cancel();
 }
 
-/// Says who has sent a message.
+/// Prints a notice for each incoming message.
 async fn tell_of_messages(session: Session, shutdown: Shutdown) {
     let mut events = Watching::of(&session, true);
     loop {

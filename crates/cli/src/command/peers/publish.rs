@@ -15,9 +15,9 @@ use crate::ui::output::{self, entry_mark, kind_name, size_text};
 use crate::ui::path::path;
 use crate::ui::progress::Progress;
 
-/// How often a search is repeated that goes on.
+/// Poll interval of `search --follow`.
 const SEARCH_EVERY: Duration = Duration::from_secs(10);
-/// Names that are shown before something is published.
+/// Maximum names listed in the preview.
 const NAMES_SHOWN: usize = 20;
 
 #[derive(Debug, clap::Args)]

@@ -21,9 +21,9 @@ use crate::context::Console;
 use crate::ui::moment::since;
 use crate::ui::output::{self, log_time_text};
 
-/// The cluster keeps fewer findings than this.
+/// Page limit; more than the cluster's stored findings can fill.
 const PAGES_MAX: usize = 100;
-/// A login waits no longer than this for its note about findings.
+/// Timeout of the check for findings at login.
 const MENTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, clap::Args)]
@@ -45,7 +45,7 @@ pub(crate) struct Alerts {
     command: Option<SettingsCommand>,
 }
 
-/// Who reads the findings.
+/// The credentials with which findings are read.
 #[derive(Clone, Copy)]
 enum Reader<'a> {
     User(&'a Session),
@@ -137,7 +137,7 @@ impl Alerts {
     }
 }
 
-/// After a login, points out the findings of the last week. It stays quiet if the cluster cannot tell.
+/// After a login, prints the number of findings in the last week. Errors are ignored.
 pub(crate) async fn mention(session: &Session) {
     let Ok(since_ms) = since("7d", &Zoned::now()) else { return };
     let asked = session.findings(pb::ListFindingsRequest { since_ms, ..Default::default() });

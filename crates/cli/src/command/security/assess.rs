@@ -11,7 +11,7 @@ use crate::context::Console;
 use crate::ui::output::log_time_text;
 
 const STANDARD: Plan = Plan::standard(0);
-/// The rules were tuned on lower seeds, so a drawn seed is at least this.
+/// The rules were tuned on lower seeds, so a random seed is at least this.
 const SEED_MIN: u64 = 1000;
 
 #[derive(Debug, clap::Args)]

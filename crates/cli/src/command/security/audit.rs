@@ -25,7 +25,7 @@ use crate::ui::moment::since;
 use crate::ui::output::{self, how_name};
 use crate::ui::path::{path, user};
 
-/// Steps of other acts, and what every command looks up; they are shown where they are asked for.
+/// Routine lookups and intermediate steps of other operations. Hidden unless requested.
 const STEPS: [&str; 13] = [
     "finish_login",
     "get_keyring",
@@ -41,11 +41,11 @@ const STEPS: [&str; 13] = [
     "start_login",
     "start_registration",
 ];
-/// A line of the log and a signed change are of the same act if they are no further apart than this.
+/// Maximum time between an audit event and the signed change that it describes.
 const SAME_ACT_MS: u64 = 10_000;
-/// Lines whose paths are looked up together.
+/// Events per batch of path lookups.
 const AT_ONCE: usize = 1000;
-/// Actions that are neither an op's nor a method's.
+/// Valid actions that are neither op verbs nor RPC method names.
 const OTHERS: [&str; 11] = [
     "read",
     "list",
@@ -59,13 +59,12 @@ const OTHERS: [&str; 11] = [
     "other_log",
     "wrong_chunk",
 ];
-/// How many hexadecimal digits the id of a trace has.
+/// Length of a trace ID in hex digits.
 const TRACE_DIGITS: usize = 32;
 
-/// Below this part of free disk members write no reads down.
+/// Members stop logging reads when less than 1/N of their disk is free.
 const READS_FREE_PART: u64 = 10;
 
-/// What is said where no line is shown.
 const NOTHING: &str = "no matching audit events";
 
 /// `coffer audit`
@@ -208,11 +207,11 @@ impl Log {
         self.all
             || !self.action.is_empty()
             || !is_step
-            // Whom it is about wants to know that an administrator looked.
+            // Always show a user that an administrator has read their events.
             || action == "list_events" && event.text("principal").is_some_and(is_administrator)
     }
 
-    /// Prints lines as they come.
+    /// Streams the events to the output in batches.
     async fn show(
         &self,
         console: &Console,
@@ -265,7 +264,7 @@ impl Log {
         session.paths_in(events, shown).await
     }
 
-    /// Prints what is signed about a path, with what the log adds to it, and the rest of the log.
+    /// Prints a path's signed changes, merged with their audit events, and its other events.
     async fn show_path(
         &self,
         console: &Console,
@@ -282,7 +281,7 @@ impl Log {
         while let Some(event) = events.next().await? {
             let same = rows.iter_mut().filter(|row| is_same_act(row, &event));
             match same.min_by_key(|row| row.fields.is_some()) {
-                // A second line of one act, as of a removal that was tried again.
+                // The change already has an event from another trace, such as a retried removal.
                 Some(row)
                     if row
                         .fields
@@ -321,7 +320,7 @@ impl Log {
         if rows.is_empty() {
             output::remark(NOTHING);
         }
-        // Where that cannot be told, the lines are still worth something.
+        // If the status is unavailable, only this warning is skipped.
         if session.status().await.is_ok_and(|status| leaves_out_reads(&status)) {
             output::remark(
                 "warning: reads are not being logged because a metadata member's disk is nearly full",
@@ -330,10 +329,10 @@ impl Log {
         Ok(())
     }
 
-    /// The changes of a path that those who made them have signed.
+    /// The path's changes, taken from its signed version history.
     async fn signed(&self, session: &Session, of: &RemotePath) -> Result<Vec<Row>, ClientError> {
         let versions = match session.versions(of).await {
-            // A home has no versions, and nobody deletes it.
+            // A home has no versions and cannot be deleted.
             Err(ClientError::IsADirectory { .. }) => Vec::new(),
             versions => versions?,
         };
@@ -368,7 +367,7 @@ impl Log {
     }
 }
 
-/// Whether a line tells of a change that is signed: by the same user, at the same time, and of such a kind.
+/// Whether an event describes the signed change in `row`: same user, close in time and a compatible action.
 fn is_same_act(row: &Row, event: &AuditEvent) -> bool {
     let actions: &[&str] = match row.action.as_str() {
         "written" | "restored" => &["create", "commit", "undelete", "rename", "move"],
@@ -380,7 +379,7 @@ fn is_same_act(row: &Row, event: &AuditEvent) -> bool {
         && event.text("action").is_some_and(|action| actions.contains(&action))
 }
 
-/// The id of a trace, as `--verbose` prints it.
+/// Parses a trace ID as printed by `--verbose`.
 fn trace(text: &str) -> Result<String, ClientError> {
     let typed = text.trim().to_ascii_lowercase();
     if typed.len() == TRACE_DIGITS && typed.bytes().all(|digit| digit.is_ascii_hexdigit()) {
@@ -392,7 +391,7 @@ fn trace(text: &str) -> Result<String, ClientError> {
     Err(ClientError::Invalid { what })
 }
 
-/// An action of the log, however it is spelled.
+/// Normalises and validates an action name.
 fn action(text: &str) -> Result<String, ClientError> {
     let typed = text.trim().to_ascii_lowercase().replace('-', "_");
     let methods = coffer_proto::methods();
@@ -410,7 +409,7 @@ fn action(text: &str) -> Result<String, ClientError> {
     Err(ClientError::Invalid { what })
 }
 
-/// Whether a member leaves out the series `reads`, as docs/formats/audit.md says.
+/// Whether any member is too low on disk space to log the `reads` series (docs/formats/audit.md).
 fn leaves_out_reads(status: &GetStatusResponse) -> bool {
     let members = status.members.iter().filter_map(|member| member.process);
     members.into_iter().any(|process| {
@@ -425,11 +424,12 @@ pub(super) fn tell_silent(events: &AuditEvents<'_>) {
     }
 }
 
-/// Looks whether lines were changed or taken out.
+/// Checks the audit log for modified or removed events.
 async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -> Result<()> {
     let (mut report, mut missing) = check(operator, &query).await?;
     if !report.faults.is_empty() {
-        // What came while the members were asked one after the other looks like a fault, once.
+        // Events that arrive while the members are queried in turn look like faults, so report only those that a second
+        // pass confirms.
         let former = report.faults;
         (report, missing) = check(operator, &query).await?;
         report.faults.retain(|fault| former.contains(fault));
@@ -463,7 +463,7 @@ async fn verify(console: &Console, operator: &Operator<'_>, query: EventQuery) -
     Ok(())
 }
 
-/// Looks at all lines once. Gives also the members that did not answer, with why.
+/// Checks all events once. Also returns the members that did not respond, with the reasons.
 async fn check(
     operator: &Operator<'_>,
     query: &EventQuery,

@@ -20,10 +20,10 @@ use crate::ui::output;
 
 /// Servers write lines of at most 64 KiB.
 const LINE_BYTES_MAX: u64 = 1 << 20;
-/// Damaged lines of one file that are reported one by one.
+/// Maximum damaged lines per file that are reported individually.
 const REPORTED_MAX: u64 = 100;
 const NAMES_MAX: usize = 200_000;
-/// Copies of a line are recognised within this many events.
+/// Duplicate lines are detected within a window of this many events.
 const RECENT_MAX: usize = 100_000;
 const ZSTD_SIGNATURE: &[u8] = b"\x28\xb5\x2f\xfd";
 const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -99,7 +99,7 @@ impl Detect {
     }
 }
 
-/// The log files that an argument names. A member that never led may have none.
+/// Expands an argument to its log files. A member that was never the leader may have none.
 fn files_in(path: &Path) -> io::Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
@@ -134,7 +134,7 @@ impl Recent {
     }
 }
 
-/// Only a sequence number tells a copy from a second event that looks the same.
+/// Hashes a line for deduplication if it has a sequence number. Without one, identical lines may be distinct events.
 fn hash_if_numbered(line: &[u8]) -> Option<u64> {
     let line = str::from_utf8(line).ok().filter(|line| line.contains("\"seq\":"))?;
     let mut hasher = DefaultHasher::new();
@@ -145,7 +145,7 @@ fn hash_if_numbered(line: &[u8]) -> Option<u64> {
 /// User names by ID, as far as logins in the log reveal them.
 type Names = BTreeMap<Id, String>;
 
-/// One log that is being read.
+/// A reader for one log file.
 struct Log {
     name: String,
     lines: Box<dyn BufRead>,

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use crate::context::Console;
 
-/// Evidence holds one check and the descriptors.
+/// Size limit of an evidence file, which holds one cross-check and the descriptors.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 #[derive(Debug, clap::Subcommand)]

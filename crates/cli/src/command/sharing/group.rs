@@ -117,7 +117,7 @@ impl GroupCommand {
     }
 }
 
-/// Changes what some users are in a group, and says who is in it then.
+/// Applies a membership change to each user and prints the resulting members.
 async fn change(
     console: &Console,
     session: &Session,
@@ -126,7 +126,7 @@ async fn change(
     change: impl Fn(UserName) -> GroupChange,
 ) -> Result<()> {
     let group = user(group)?;
-    // A mistyped name changes nothing.
+    // Validate all names first, so that a typo changes nothing.
     let users = users.iter().map(|name| user(name)).collect::<Result<Vec<_>, _>>()?;
     let mut remaining = Vec::new();
     for user in users {

@@ -8,7 +8,7 @@ use crate::context::Console;
 use crate::ui::output;
 use crate::ui::path::{path, user};
 
-/// What a revocation does not undo.
+/// Explains what a revocation cannot undo.
 pub(crate) const REVOCATION_LIMIT: &str = "later writes use new keys; downloaded copies and the keys of earlier content cannot be revoked";
 
 #[derive(Debug, clap::Args)]

@@ -1,12 +1,12 @@
-//! The certificates of a cluster's machines, and how they are renewed. They are public: what makes them count is the
-//! key beside them on the machine, which stays there.
+//! Stores and renews the certificates of a multi-machine cluster. Certificates are public; their private keys stay on
+//! the machines.
 //!
 //! ```text
 //! <dir>/certificates/<machine>/<role>/tls/ca.pem  certificate.pem
 //! ```
 //!
-//! Laid out like the folder of the machine, and with nothing in it that must not be copied there again. It is also how
-//! the administrator knows names and ids once the machine's own folder is gone from here.
+//! The layout mirrors a machine's directory and is safe to copy over it. It also records server names and IDs once the
+//! local copy of a machine's directory is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -30,17 +30,15 @@ use crate::ui::args::Global;
 use crate::ui::exit::Partial;
 use crate::ui::output;
 
-/// The folder of the certificates.
 pub(super) const FOLDER: &str = "certificates";
-/// Whoever runs a server has to be able to read it, whoever has copied it there.
+/// World-readable, because the user who copies a certificate may not be the one who runs the server.
 const PUBLIC_FILE: u32 = 0o644;
 
-/// Where the certificate of a server is kept.
 fn folder_of(dir: &Path, machine: &str, role: Role) -> PathBuf {
     dir.join(FOLDER).join(machine).join(role.name()).join("tls")
 }
 
-/// Keeps the certificates of a machine whose folder was made at `home`.
+/// Saves a copy of the certificates in the machine directory `home`.
 pub(super) fn keep_all(dir: &Path, machine: &str, home: &Path, authority: &OneBoxCa) -> Result<()> {
     for role in Role::ALL {
         let path = home.join(role.name()).join("tls").join(CERTIFICATE_FILE);
@@ -51,7 +49,7 @@ pub(super) fn keep_all(dir: &Path, machine: &str, home: &Path, authority: &OneBo
     Ok(())
 }
 
-/// Keeps the certificate of a server.
+/// Saves a copy of one server's certificate and the CA certificate.
 fn keep(
     dir: &Path,
     machine: &str,
@@ -70,7 +68,7 @@ fn keep(
     Ok(())
 }
 
-/// The id of a server, by the certificate that is known here.
+/// A server's process ID, read from its locally stored certificate.
 pub(crate) fn calling_process(dir: &Path, machine: &str, role: Role) -> Option<ProcessId> {
     let mut known = Known::default();
     known.read(&dir.join(FOLDER).join(machine), machine);
@@ -82,13 +80,13 @@ pub(crate) fn calling_process(dir: &Path, machine: &str, role: Role) -> Option<P
 #[derive(Default)]
 struct Known {
     certificates: BTreeMap<(String, &'static str), Present>,
-    /// What is wrong with the others.
+    /// Errors for the certificates that could not be used.
     faults: Vec<String>,
 }
 
 impl Known {
-    /// All that are in the cluster's folder: a machine's own folder is there as well until it is removed, and the only
-    /// one where the former release founded the cluster.
+    /// Loads all certificates in the cluster directory. Machine directories are searched too, since they hold the only
+    /// copies if an older release created the cluster.
     fn find(dir: &Path) -> Result<Self> {
         let mut known = Self::default();
         for folder in [dir.join(FOLDER), dir.to_owned()] {
@@ -98,7 +96,7 @@ impl Known {
             };
             for entry in entries {
                 let entry = entry?;
-                // A name with a dot in front is of a folder that was never finished.
+                // A leading dot marks an unfinished staging directory.
                 if let Some(name) = entry.file_name().to_str().filter(|it| !it.starts_with('.')) {
                     known.read(&entry.path(), name);
                 }
@@ -107,7 +105,7 @@ impl Known {
         Ok(known)
     }
 
-    /// Those in the folder of one machine.
+    /// Loads the certificates in one machine's directory.
     fn read(&mut self, folder: &Path, machine: &str) {
         for role in Role::ALL {
             let path = folder.join(role.name()).join("tls").join(CERTIFICATE_FILE);
@@ -136,7 +134,7 @@ impl Known {
     }
 }
 
-/// `coffer found --renew`
+/// `coffer cluster renew-certs`
 pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     let FoundArgs { dir, moved, also, .. } = args;
     let mut record = Record::load(dir)?;
@@ -225,7 +223,7 @@ pub(super) fn renew(global: &Global, args: &FoundArgs) -> Result<()> {
     if faults.is_empty() { Ok(()) } else { Err(Partial.into()) }
 }
 
-/// The names of the machines that the cluster was founded with: each was a zone.
+/// The names of the initial machines, which are the zones in the first descriptor.
 fn founded_with(dir: &Path) -> Result<Vec<String>> {
     let path = descriptor_file(dir);
     let bytes = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;

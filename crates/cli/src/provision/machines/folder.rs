@@ -1,5 +1,5 @@
-//! The folder of one machine: for each of its servers a volume, a certificate with its key, and a configuration.
-//! Paths in it begin at their own folder, so it works wherever it is put.
+//! Generates one machine's directory: a volume, certificate, key and configuration for each server. All paths are
+//! relative, so the directory can be installed anywhere.
 
 use std::path::{Path, PathBuf};
 
@@ -11,31 +11,31 @@ use coffer_service::tls::identity::ProcessIdentity;
 use crate::provision::bootstrap::{OPAQUE_FILE, Role, new_gateway};
 use crate::provision::machines::{Machine, PORTS};
 
-/// The file of the descriptors after the first, in the folder of a machine that came later.
+/// The descriptors that follow the first, for a machine added after bootstrap.
 pub(super) const SUCCESSORS_FILE: &str = "successors";
 
-/// A machine, and where its folder is made.
+/// The settings for generating one machine's directory.
 pub(super) struct Site<'a> {
     pub(super) machine: &'a Machine,
-    /// The machine's.
+    /// The machine's directory.
     pub(super) home: PathBuf,
     pub(super) authority: &'a OneBoxCa,
-    /// Its first port.
+    /// The first of its consecutive ports.
     pub(super) port: u16,
-    /// Other names of its gateway.
+    /// Additional host names for its gateway certificate.
     pub(super) also: &'a [String],
-    /// Whether the first descriptor does not name it.
+    /// Whether the machine is added after bootstrap.
     pub(super) is_later: bool,
     /// The address of a restored member, if the machine is prepared for a restore.
     pub(super) restored_member: Option<&'a str>,
 }
 
-/// The volume of a server, which only it writes to.
+/// The path of a server's volume.
 pub(super) fn volume(home: &Path, role: Role) -> PathBuf {
     home.join(role.name()).join("data")
 }
 
-/// The port of a server, where the machine's first is `first`.
+/// A server's port, given the machine's first port.
 pub(super) const fn port_of(role: Role, first: u16) -> u16 {
     match role {
         Role::Gateway => first,
@@ -45,8 +45,8 @@ pub(super) const fn port_of(role: Role, first: u16) -> u16 {
 }
 
 impl Site<'_> {
-    /// Certificate and configuration of one server; its volume is there already. One member of a new cluster has
-    /// `bootstrap`.
+    /// Writes one server's certificate and configuration; its volume must already exist. `bootstrap` is set for exactly
+    /// one member of a new cluster.
     pub(super) fn install(&self, role: Role, bootstrap: bool) -> Result<()> {
         let Self { machine, authority, .. } = self;
         let folder = self.home.join(role.name());
@@ -89,7 +89,7 @@ impl Site<'_> {
         }
         if self.is_later {
             config += match role {
-                // It has them on its volume.
+                // A storage node has the descriptor chain on its volume.
                 Role::Storage => "wait_until_named = true\n",
                 Role::Metadata => "successors = \"../successors\"\nwait_until_named = true\n",
                 Role::Gateway => "successors = \"../successors\"\n",

@@ -1,5 +1,5 @@
-//! `coffer found --add`: the folder of a machine that comes to a cluster that is there, or takes the place of one
-//! that is lost. Its servers wait until `coffer node add` and `coffer member add` or `replace` have taken them in.
+//! `coffer cluster add-machine`: generates the directory of an additional or replacement machine. Its servers wait to
+//! be admitted by `coffer node add`, and by `coffer member add` or `replace`.
 
 use std::path::Path;
 
@@ -23,7 +23,7 @@ use crate::provision::machines::{FoundArgs, Machine, certificates};
 use crate::ui::args::Global;
 use crate::ui::output;
 
-/// Makes the folder. It is whole or not there.
+/// Creates the machine's directory atomically.
 pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) -> Result<()> {
     let (dir, name) = (args.dir.as_path(), &machine.name);
     let mut record = Record::load(dir)?;
@@ -82,7 +82,7 @@ pub(super) async fn add(global: &Global, args: &FoundArgs, machine: &Machine) ->
     for role in roles {
         site.install(role, false)?;
     }
-    // From here on the folder is there.
+    // The rename commits the directory.
     std::fs::rename(staged.keep(), &home)
         .with_context(|| format!("cannot create {}", home.display()))?;
     certificates::keep_all(dir, name, &home, &authority)?;

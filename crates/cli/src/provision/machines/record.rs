@@ -1,5 +1,4 @@
-//! What stays with the administrator of a cluster over several machines, beside its secrets: `founded.json`.
-//! The cluster itself does not need it.
+//! `founded.json`: the administrator's record of a multi-machine cluster. The servers do not need it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,27 +11,27 @@ use serde::{Deserialize, Serialize};
 use crate::provision::bootstrap::{CLUSTER_FILE, MACHINES_FILE};
 use crate::provision::machines::Machine;
 
-/// The first port of each machine, unless the founder said otherwise.
+/// The default first port of each machine.
 pub(super) const PORT: u16 = 7420;
 
-/// Where and how the cluster was founded, and which machines came later.
+/// The bootstrap settings, and the machines added since.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The cluster's id.
+    /// The cluster ID.
     pub(super) cluster: String,
-    /// How many machines it was founded with.
+    /// Number of initial machines.
     pub(super) machines: usize,
-    /// How many of those have a metadata member.
+    /// Number of initial metadata members.
     pub(super) members: usize,
     #[serde(default = "standard_port")]
     pub(super) port: u16,
-    /// The gateways, host:port.
+    /// Gateway addresses, as `host:port`.
     #[serde(default)]
     pub(super) gateways: Vec<String>,
-    /// Other names of every gateway.
+    /// Additional host names for every gateway certificate.
     #[serde(default)]
     pub(super) also: Vec<String>,
-    /// Machines whose folders were made later, by name.
+    /// Machines added after bootstrap, by name.
     #[serde(default)]
     pub(crate) added: BTreeMap<String, Added>,
 }
@@ -41,26 +40,24 @@ const fn standard_port() -> u16 {
     PORT
 }
 
-/// What the descriptor has to say of a machine that was added.
+/// The servers of an added machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Added {
-    /// Its storage node.
     pub(crate) node: Seat,
-    /// Its metadata member, if it has one.
     pub(crate) member: Option<Seat>,
 }
 
-/// A process that can be taken in.
+/// The identity and address that a server needs in the descriptor.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Seat {
     pub(crate) id: String,
     pub(crate) public_key: String,
-    /// Where the others reach it, host:port.
+    /// Advertised `host:port`.
     pub(crate) address: String,
 }
 
 impl Record {
-    /// Whether `dir` is of a cluster over several machines.
+    /// Whether `dir` holds a multi-machine cluster.
     pub(crate) fn is_in(dir: &Path) -> bool {
         dir.join(MACHINES_FILE).exists() && !dir.join(CLUSTER_FILE).exists()
     }
@@ -90,7 +87,7 @@ impl Record {
             .with_context(|| format!("cannot write {}", path.display()))
     }
 
-    /// The gateway of a machine, whose host `is_its` knows, is at the machine's present one.
+    /// Changes the host of every gateway that matches the predicate to the machine's new host.
     pub(super) fn move_gateway(&mut self, is_its: impl Fn(&str) -> bool, machine: &Machine) {
         for gateway in &mut self.gateways {
             let port = gateway.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
@@ -100,12 +97,12 @@ impl Record {
         }
     }
 
-    /// All gateways, as `--server` takes them; none where the former release founded the cluster.
+    /// All gateways in the format of `--server`; `None` if an older release created the cluster.
     pub(crate) fn server(&self) -> Option<String> {
         (!self.gateways.is_empty()).then(|| self.gateways.join(","))
     }
 
-    /// The machine of this name that was made by `coffer found --add`.
+    /// Looks up a machine created by `coffer cluster add-machine`.
     pub(crate) fn added(&self, name: &str) -> Result<&Added> {
         self.added.get(name).with_context(|| {
             format!("unknown machine {name}; prepare it with `coffer cluster add-machine`")

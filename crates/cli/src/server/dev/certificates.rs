@@ -1,5 +1,4 @@
-//! The certificates of a cluster on this machine, which nobody else renews. Its servers take new ones up while they
-//! run.
+//! Renews the certificates of a `coffer dev` cluster. Its servers reload them while running.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -12,16 +11,16 @@ use coffer_service::tls::ca::{CERTIFICATE_FILE, LEAF_LIFE, OneBoxCa};
 use crate::provision::bootstrap::load;
 use crate::ui::output;
 
-/// No later than this the certificates are looked at again: a clock that was wrong may have been set since.
+/// Maximum interval between checks, in case the clock has been corrected.
 const LOOK_WITHIN: Duration = Duration::from_secs(3600);
 
-/// Renews each certificate of which half of its life is over, and says when to look again. One that cannot be renewed
-/// is named, and keeps nobody from working for as long as it counts.
+/// Renews every certificate that is past half its lifetime, and returns the time of the next check. A failure is only
+/// reported, since the certificate may still be valid.
 pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
     let mut next = now + LOOK_WITHIN;
     for process in load(dir)?.processes {
         let path = dir.join(&process.name).join("tls").join(CERTIFICATE_FILE);
-        // Where the whole folder is lost, there is nothing to renew.
+        // If the server's directory is lost, there is nothing to renew.
         if !path.exists() {
             continue;
         }
@@ -38,7 +37,7 @@ pub(super) fn renew_due(dir: &Path, now: SystemTime) -> Result<SystemTime> {
     Ok(next)
 }
 
-/// Renews one certificate if it is time, and says when half of the present one's life is over.
+/// Renews one certificate if due, and returns the midpoint of the current certificate's lifetime.
 fn renew(dir: &Path, path: &Path, now: SystemTime) -> Result<SystemTime> {
     let present = Present::read(path)?;
     if present.half() > now {
@@ -47,7 +46,7 @@ fn renew(dir: &Path, path: &Path, now: SystemTime) -> Result<SystemTime> {
     let authority = OneBoxCa::load(&dir.join("secret"))?;
     let end = UNIX_EPOCH + Duration::from_millis(present.validity().end_ms);
     if end > now && authority.end() == Some(end) {
-        // A new one would end with the authority as well.
+        // Renewal would not help: the CA's expiry caps the certificate's.
         return Ok(present.half());
     }
     let pem = authority.renew(&present, LEAF_LIFE)?;

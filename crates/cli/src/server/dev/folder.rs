@@ -16,7 +16,7 @@ use crate::provision::bootstrap::{
 };
 use crate::provision::ports::reserve;
 
-/// How large a cluster.
+/// The size and gateway address of a new cluster.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Size {
     pub(crate) members: u8,
@@ -25,7 +25,7 @@ pub(crate) struct Size {
     pub(crate) gateway: SocketAddr,
 }
 
-/// Takes up the cluster in `dir`, or founds one there.
+/// Loads the cluster in `dir`, or bootstraps one there.
 pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
     if dir.join(CLUSTER_FILE).exists() {
         let founded = load(dir)?;
@@ -41,8 +41,8 @@ pub(crate) fn load_or_found(dir: &Path, size: Size) -> Result<Founded> {
     found(dir, size)
 }
 
-/// Makes a new volume for a process that has lost its own, where the cluster's policy lets it in: it then asks
-/// for the place it had. Gives the process as it is from now on.
+/// If a server has lost its volume and the cluster has a replacement policy, creates a new volume that will replace the
+/// lost one. Returns the server's updated entry.
 pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
     let is_lost = match process.role {
         Role::Gateway => false,
@@ -72,14 +72,14 @@ pub(crate) fn renew_if_lost(dir: &Path, process: &Process) -> Result<Process> {
     Ok(process)
 }
 
-/// What a process's configuration begins with that takes the place at its own address.
+/// The configuration lines that make a server replace the lost one at its address.
 fn joining(dir: &Path, process: &Process) -> String {
     let token = quoted(dir, &token_file(dir));
     match process.role {
         Role::Metadata => {
             format!("join_token_file = {token}\nreplaces = \"{}\"\n", process.address)
         }
-        // The members know it by its address.
+        // The members identify the replaced node by its address.
         _ => format!("join_token_file = {token}\n"),
     }
 }
@@ -147,12 +147,12 @@ fn found(dir: &Path, size: Size) -> Result<Founded> {
         write_atomically(&config_file(dir, &process.name), config.as_bytes(), PRIVATE_FILE)?;
     }
     let founded = Founded { version: VERSION, cluster: cluster.to_string(), processes };
-    // From here on the cluster exists.
+    // Writing `cluster.json` commits the bootstrap.
     save(dir, &founded)?;
     Ok(founded)
 }
 
-/// Configurations that name the place where the folder was before get the present one.
+/// Makes absolute paths in the configurations relative, after the cluster directory has moved.
 fn follow_move(dir: &Path, founded: &Founded) -> Result<()> {
     for process in &founded.processes {
         let path = config_file(dir, &process.name);

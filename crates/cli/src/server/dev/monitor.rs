@@ -1,4 +1,4 @@
-//! `coffer dev --monitor`: what Prometheus and Grafana need to show this cluster, in its folder.
+//! `coffer dev --monitor`: writes Prometheus and Grafana configuration to the cluster directory.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +10,7 @@ use crate::provision::bootstrap::Founded;
 use crate::ui::output::shell_word;
 
 const FOLDER: &str = "monitoring";
-/// Anybody may read them.
+/// World-readable.
 const MODE: u32 = 0o644;
 const RULES: &str = include_str!("../../../../../deploy/helm/coffer/monitoring/rules.yaml");
 const BOARDS: [(&str, &str); 4] = [
@@ -20,7 +20,7 @@ const BOARDS: [(&str, &str); 4] = [
     ("storage", include_str!("../../../../../deploy/helm/coffer/monitoring/boards/storage.json")),
 ];
 
-/// Writes the files, and gives the two commands that show the cluster.
+/// Writes the configuration and returns the commands that start Prometheus and Grafana.
 pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
     let folder = dir.join(FOLDER);
     let boards = folder.join("boards");
@@ -33,7 +33,7 @@ pub(super) fn write(dir: &Path, founded: &Founded) -> Result<[String; 2]> {
     );
     let source = "apiVersion: 1\ndatasources:\n  - {name: Prometheus, type: prometheus, access: proxy, url: \
                   \"http://127.0.0.1:9090\", isDefault: true}\n";
-    // A path is text in YAML as it is in JSON.
+    // A JSON string is also a valid YAML string.
     let path = serde_json::to_string(&boards.display().to_string())?;
     let provider = format!(
         "apiVersion: 1\nproviders:\n  - {{name: Coffer, folder: Coffer, options: {{path: {path}}}}}\n"

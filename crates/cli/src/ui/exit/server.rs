@@ -1,4 +1,4 @@
-//! Which errors of the server roles are caused by the configuration, and which by the volume.
+//! Maps server errors to exit codes, distinguishing configuration errors from volume errors.
 
 use coffer_authority::EnrolError;
 use coffer_backup::BackupError;
@@ -42,7 +42,7 @@ fn of_backup(error: &BackupError) -> u8 {
     }
 }
 
-/// Whether another start on this volume would end as this one did.
+/// Whether the error comes from the volume, so that a restart on it would fail again.
 fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
     use coffer_metadata_raft::{MemberError, StoreError};
     let is_of_store = |error: &StoreError| {
@@ -55,7 +55,7 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
                 | StoreError::Damaged(_)
         )
     };
-    // What another error shows as itself is not a cause of it.
+    // Transparent wrappers hide the inner error from the source chain, so match on the wrapper.
     let is_of_member = |error: &MemberError| match error {
         MemberError::Store(error) => is_of_store(error),
         MemberError::Identity(_)
@@ -69,7 +69,7 @@ fn is_of_the_volume(cause: &(dyn std::error::Error + 'static)) -> bool {
         || cause.downcast_ref().is_some_and(is_of_member)
 }
 
-/// Whether a configuration, or a file that it names, cannot be used.
+/// Whether the configuration, or a file that it refers to, is unusable.
 fn is_of_the_configuration(cause: &(dyn std::error::Error + 'static)) -> bool {
     use coffer_gateway::Error as Gateway;
     use coffer_metadata_raft::MemberError;

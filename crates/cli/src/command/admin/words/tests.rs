@@ -37,8 +37,7 @@ fn descriptor() -> Descriptor {
     }
 }
 
-/// Goal: nothing can be changed without a line that says so. Method: each field of a descriptor is changed
-/// alone, and the line is looked for; what changes nothing gives the one line that says that.
+/// Changes each descriptor field in isolation and checks its line. An unchanged descriptor gets one line that says so.
 #[test]
 fn every_change_of_a_descriptor_has_its_line() {
     let now = descriptor();
@@ -92,7 +91,6 @@ fn every_change_of_a_descriptor_has_its_line() {
     check(&|next| next.open_registration = false, &["require an invite"]);
 }
 
-/// Goal: an order is told with what stands now. Method: one of each.
 #[test]
 fn an_order_is_told_beside_what_stands() {
     let home = InodeId::from_bytes([4; 16]);

@@ -1,4 +1,4 @@
-//! The facts that `coffer doctor` goes by: of this machine, of each gateway that was named, and of the cluster.
+//! Collects the facts for `coffer doctor` from this machine, each specified gateway and the cluster.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -23,26 +23,26 @@ use super::{Facts, Login, Server};
 use crate::context::Console;
 use coffer_health as health;
 
-/// How long name resolution, then a connection, and then its TLS may take.
+/// Timeout for each of name resolution, the TCP connection and the TLS handshake.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
-/// A leader knows after this time which storage nodes report to it.
+/// Time for a new leader to receive a heartbeat from every running storage node.
 const HEARD_WITHIN: Duration = Duration::from_secs(16);
-/// How often it is asked meanwhile.
+/// Status poll interval while waiting for heartbeats.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
-/// Files of one folder that are tried.
+/// Maximum entries per directory that are tested for readability.
 const FILES_LOOKED_AT: usize = 1000;
 
-/// Whose certificates are good.
+/// Trust anchors for gateway certificates.
 #[derive(Clone)]
 struct Trust {
-    /// DER.
+    /// CA certificates (DER).
     authorities: Vec<Vec<u8>>,
-    /// What a server's certificate must be good for; its own host where this is empty.
+    /// The name to verify the certificate against; if empty, the server's host.
     server_name: String,
 }
 
-/// What the cluster said of itself, and when by this machine's clock.
+/// The cluster status and the local time at which it was received.
 type Told = (GetStatusResponse, u64);
 
 impl Console {
@@ -92,7 +92,7 @@ impl Console {
         })
     }
 
-    /// Whether the cluster takes the session.
+    /// Tests whether the cluster accepts the session.
     async fn try_session(&self) -> Result<(), String> {
         let tried = match self.session() {
             Ok(session) => session.usage().await.map(drop),
@@ -101,7 +101,7 @@ impl Console {
         tried.map_err(|error| error.to_string())
     }
 
-    /// Goes to all servers, as far as each lets us, and asks for the state of the cluster.
+    /// Probes every gateway until a step fails, and fetches the cluster status.
     async fn visit(
         &self,
         servers: &mut Vec<Server>,
@@ -111,7 +111,7 @@ impl Console {
         if !servers.iter().any(Server::is_open) {
             return None;
         }
-        // Who shows no good certificate is not asked: that would only be tried again and again.
+        // Skip gateways with an untrusted certificate: requests to them would only be retried.
         let trust = self.trust_before(known.as_ref());
         if let Some(trust) = &trust {
             look_at_certificates(servers, trust).await;
@@ -146,7 +146,7 @@ impl Console {
         told
     }
 
-    /// Whose certificates are good, where that is known without asking anybody.
+    /// The trust anchors, if they are known without contacting a server.
     fn trust_before(&self, known: Option<&SessionState>) -> Option<Trust> {
         let server_name = self.global.server_name.clone().unwrap_or_default();
         match (&self.global.server, &self.global.ca, known) {
@@ -164,7 +164,7 @@ impl Console {
         }
     }
 
-    /// The cluster that has to answer: the one that was named, or else that of the session.
+    /// The expected cluster: the one given by `--server`, otherwise the session's.
     async fn pinned(&self, known: Option<SessionState>) -> Result<Pinned> {
         let of_session = |state: &SessionState| -> Result<Pinned> {
             Ok(Engine::of_session(state, StateDir::standard()?)?.pinned().clone())
@@ -176,7 +176,7 @@ impl Console {
         };
         match self.engine().await {
             Ok(engine) => Ok(engine.pinned().clone()),
-            // Perhaps only these servers were never met, and their cluster was.
+            // The addresses may be new even though the cluster is known, so use the session's pin.
             Err(_) if self.global.ca.is_none() => {
                 state.reach(server, self.global.server_name.as_deref());
                 of_session(&state)
@@ -187,13 +187,13 @@ impl Console {
 }
 
 impl Server {
-    /// Whether nothing has kept us from asking it so far.
+    /// Whether the connection succeeded and the certificate was not rejected.
     fn is_open(&self) -> bool {
         matches!(self.connected, Some(Ok(()))) && !matches!(self.shown, Some(Err(_)))
     }
 }
 
-/// Does the same with all servers at the same time, so that one that is silent costs its time only once.
+/// Runs `work` on all servers concurrently, so that their timeouts overlap.
 async fn all_at_once<T, F>(servers: Vec<Server>, work: impl Fn(Server) -> F) -> Vec<T>
 where
     T: Send + 'static,
@@ -202,7 +202,7 @@ where
     let tasks: Vec<_> = servers.into_iter().map(|server| tokio::spawn(work(server))).collect();
     let mut done = Vec::new();
     for task in tasks {
-        done.push(task.await.expect("looking at a server does not panic, and nobody cancels it"));
+        done.push(task.await.expect("probe tasks neither panic nor are cancelled"));
     }
     done
 }
@@ -236,7 +236,7 @@ async fn look_at_certificates(servers: &mut Vec<Server>, trust: &Trust) {
     *servers = all_at_once(std::mem::take(servers), look).await;
 }
 
-/// Asks one gateway who it is, and how the cluster does.
+/// Verifies a gateway's cluster identity and fetches the status through it.
 async fn ask(mut server: Server, pinned: Pinned) -> (Server, Option<Result<Told, String>>) {
     if !server.is_open() {
         return (server, None);
@@ -271,8 +271,8 @@ fn is_of(descriptor: &[u8], cluster: ClusterId) -> bool {
     signed.is_ok_and(|signed| signed.verify_first(Some(cluster)).is_ok())
 }
 
-/// The state of the cluster, once the leader has had the time to hear the storage nodes. What a new leader says before
-/// would be green about a node that is not there.
+/// Fetches the cluster status, waiting for storage nodes to report to a new leader. An earlier status could show a
+/// failed node as healthy.
 async fn status_of(gateway: &GatewayTransport) -> Result<Told, String> {
     let began = Instant::now();
     loop {
@@ -285,7 +285,7 @@ async fn status_of(gateway: &GatewayTransport) -> Result<Told, String> {
     }
 }
 
-/// The first file or folder that is ours to read and cannot be.
+/// The first path under `folder` that cannot be read for lack of permission.
 fn unreadable(folder: &Path) -> Option<String> {
     let is_refused = |error: &std::io::Error| error.kind() == std::io::ErrorKind::PermissionDenied;
     let mut open = vec![folder.to_owned()];

@@ -33,7 +33,7 @@ fn well() -> Facts {
     }
 }
 
-/// Names of all checks that are not well, with what was found first.
+/// The name and first finding of every check that did not pass.
 fn unwell(facts: &Facts) -> Vec<(&'static str, String)> {
     let told = checks(facts).into_iter().filter_map(|check| match check.outcome {
         Outcome::Well(_) => None,
@@ -89,8 +89,7 @@ fn each_fault_is_found_where_it_is() {
     }
 }
 
-/// Goal: of several gateways the wrong one is named, and the others are looked at all the same. Method: something is wrong
-/// with the second.
+/// The fault is injected into the second of three gateways; the others are still checked.
 #[test]
 fn the_wrong_one_of_several_gateways_is_named() {
     type Harm = fn(&mut Server);
@@ -127,7 +126,7 @@ fn the_wrong_one_of_several_gateways_is_named() {
             "the volume of gateway two:1 has 1.0 GiB free",
         ),
         (
-            // A proxy in front of it.
+            // A TLS proxy in front of the gateway.
             |it| {
                 it.shown =
                     Some(Ok(Validity { start_ms: NOW - 87 * DAY_MS, end_ms: NOW + 3 * DAY_MS }))
@@ -164,8 +163,7 @@ fn what_cannot_be_looked_at_is_skipped_and_the_first_cause_named() {
     assert_eq!(json(&checks(&facts))["well"], false);
 }
 
-/// Goal: a cron job hears of nothing but what is to be done. Method: the page, quiet and not, of a cluster that is well,
-/// and of one with a warning.
+/// Quiet output, for cron jobs, is empty for a healthy cluster and otherwise has only the findings.
 #[test]
 fn a_quiet_page_has_only_what_is_to_be_done() {
     let mut facts = well();

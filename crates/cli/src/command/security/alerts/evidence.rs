@@ -127,7 +127,7 @@ fn description(finding: &pb::Finding) -> String {
     fields.extend(files.iter().take(SHOWN / 2).map(|file| ("file", one_line(file).into_owned())));
     let before = match Rule::named(&finding.rule) {
         Some(Rule::Encrypted) if finding.revision > 0 => Some(format!("@{}", finding.revision)),
-        // A time stands for the whole second.
+        // A printed time covers its whole second, so go back one second.
         Some(Rule::MassChange) => {
             Some(output::shell_word(&log_time_text(finding.first_ms.saturating_sub(1000))))
         }

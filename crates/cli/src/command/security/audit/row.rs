@@ -23,13 +23,13 @@ pub(crate) struct Row {
     /// The decision and its reason, unless the request was allowed.
     pub(super) refused: Option<(String, String)>,
     pub(super) about: Vec<String>,
-    /// Who can open it from then on.
+    /// The principals with access after the change.
     pub(super) people: Vec<String>,
     pub(super) granted: Vec<AuditGrant>,
     pub(super) revoked: Vec<String>,
     pub(super) from: Option<String>,
     pub(super) program: Option<String>,
-    /// Whether its author has signed it.
+    /// Whether the row comes from a signed change.
     pub(super) is_signed: bool,
     pub(super) count: u64,
     pub(super) fields: Option<Value>,
@@ -38,7 +38,7 @@ pub(crate) struct Row {
 impl Row {
     pub(crate) fn of(event: AuditEvent, paths: &BTreeMap<InodeId, RemotePath>) -> Self {
         let about = event.inodes().map(|id| {
-            // What is gone with its directory has no path of its own any more.
+            // An item that was deleted with its directory has no path of its own.
             let within = || event.directory().and_then(|directory| paths.get(&directory));
             let path = paths.get(&id).map(RemotePath::exact);
             path.or_else(|| within().map(|directory| format!("{id} in {directory}")))
@@ -138,7 +138,7 @@ impl Row {
     }
 }
 
-/// Administrators sign with a key, which is twice as long as the id of a user.
+/// An administrator is identified by a public key, which is twice as long as a user ID.
 pub(super) const fn is_administrator(principal: &str) -> bool {
     principal.len() == 64
 }
@@ -148,7 +148,7 @@ fn unnamed(principal: &str) -> String {
     if is_administrator(principal) { format!("admin {start}") } else { principal.to_owned() }
 }
 
-/// A path that cannot be taken for the columns behind it.
+/// Quotes a path that could be mistaken for several columns.
 fn one_word(path: &str) -> Cow<'_, str> {
     if path.contains("  ") { format!("{path:?}").into() } else { one_line(path) }
 }
