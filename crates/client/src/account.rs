@@ -1,5 +1,5 @@
-//! Becoming a user, and logging in. The password stays in this process; what a server hands back is
-//! opened with what the password gives, and compared with the user's signed record.
+//! Registration, login and password changes. The password never leaves this process. The keyring that a server returns
+//! is decrypted with a key derived from the password, and verified against the user's signed record.
 
 use std::sync::Arc;
 
@@ -54,12 +54,12 @@ mod signing;
 #[cfg(any(test, feature = "testing"))]
 pub(crate) use renewal::NewKeys;
 
-/// How often a login begins anew because the member that began it is gone.
+/// Maximum login attempts. A login restarts if the member that began it is gone.
 const LOGIN_ATTEMPTS: u32 = 3;
-/// How often a session is signed anew because log time was guessed wrong.
+/// Maximum attempts to sign a session certificate when the estimate of log time is wrong.
 const SESSION_ATTEMPTS: u32 = 3;
 
-/// A cluster somebody wants to use, before they are logged in.
+/// A connection to a cluster before login.
 pub struct Engine {
     transport: Arc<dyn Transport>,
     pinned: Pinned,
@@ -67,59 +67,58 @@ pub struct Engine {
     pin: Arc<SigningPin>,
 }
 
-/// What kind of account is made.
+/// Options for registering a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct AccountOptions {
-    /// Where the user's keys are used.
+    /// Where the user's keys are unlocked.
     pub custody: Custody,
     /// The secret of an invite.
     pub invite: Option<Vec<u8>>,
 }
 
 impl AccountOptions {
-    /// Keys that stay with the user, and no invite.
+    /// Local custody, without an invite.
     pub const fn standard() -> Self {
         Self { custody: Custody::Local, invite: None }
     }
 }
 
-/// A session in gateway custody that was begun or taken up.
+/// A new or resumed session in gateway custody.
 pub struct CustodySession {
-    /// Opens it again, at any gateway.
+    /// Resumes the session at any gateway.
     pub token: BearerToken,
-    /// What the user can do.
     pub session: Session,
 }
 
-/// What becomes of the sessions that are open when a password changes.
+/// What happens to open sessions when the password changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OpenSessions {
-    /// All of them end.
+    /// Revoke all sessions.
     End,
-    /// They go on until they are closed or run out.
+    /// Sessions stay valid until they are closed or expire.
     Keep,
 }
 
-/// A new user, or one with a new keyring.
+/// The result of registering a user or re-encrypting their keyring.
 pub struct Registered {
-    /// Opens the keyring of someone who lost the password. To be shown once and kept on paper.
+    /// Unlocks the keyring if the password is lost. Show it once, for the user to write down.
     pub recovery_code: RecoveryCode,
 }
 
-/// Refuses a recovery code with a typing error, before anything else is asked for.
+/// Rejects a mistyped recovery code, so that callers can fail before prompting for more input.
 pub fn check_recovery_code(code: &str) -> Result<(), ClientError> {
     Ok(RecoveryCode::parse(code).map(drop)?)
 }
 
 impl Engine {
-    /// Meets the cluster behind `endpoint`, or meets it again.
+    /// Connects to the cluster at `endpoint`. Pins its identity on first contact and checks the pin afterwards.
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: StateDir) -> Result<Self, ClientError> {
         Self::connect_by(endpoint, state_dir, ChunkRoute::Auto).await
     }
 
-    /// As [`Self::connect`], with chunks by `route`.
+    /// Like [`Self::connect`], but transfers chunks over `route`.
     #[boxed]
     pub async fn connect_by(
         endpoint: &Endpoint,
@@ -131,25 +130,23 @@ impl Engine {
         Ok(Self::over(transport, pinned, state_dir))
     }
 
-    /// The cluster a session is of.
+    /// Creates an engine for the cluster of a saved session.
     pub fn of_session(state: &SessionState, state_dir: StateDir) -> Result<Self, ClientError> {
         let pinned = state.pinned.clone();
         let transport = Arc::new(pinned.transport(ChunkRoute::Auto)?);
         Ok(Self::over(transport, pinned, state_dir))
     }
 
-    /// The cluster `pinned`, over a given transport.
+    /// Creates an engine that uses the given transport.
     pub fn over(transport: Arc<dyn Transport>, pinned: Pinned, state_dir: StateDir) -> Self {
         let pin = Arc::new(SigningPin::of(&state_dir, &pinned.cluster));
         Self { transport, pinned, state_dir, pin }
     }
 
-    /// The cluster.
     pub fn pinned(&self) -> &Pinned {
         &self.pinned
     }
 
-    /// The state of the cluster.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         self.transport
@@ -158,13 +155,13 @@ impl Engine {
             .map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Which storage nodes are within reach of this machine; none where it is not known.
+    /// Which storage nodes are reachable from this machine, if known.
     #[boxed]
     pub async fn reach(&self) -> Option<Reach> {
         self.transport.reach().await
     }
 
-    /// The version of the software that answers there.
+    /// The server's software version.
     #[boxed]
     pub async fn server_version(&self) -> Result<String, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.pinned.descriptor()?.number };
@@ -181,7 +178,7 @@ impl Engine {
         }
     }
 
-    /// Makes a new user with a home. Nobody is logged in by it.
+    /// Registers a user and creates their home, without logging in.
     #[boxed]
     pub async fn register(
         &self,
@@ -193,7 +190,7 @@ impl Engine {
         Ok(Registered { recovery_code: registration.recovery_code })
     }
 
-    /// Makes a new user in gateway custody, and begins a session.
+    /// Registers a user in gateway custody and opens a session.
     #[boxed]
     pub async fn register_in_custody(
         &self,
@@ -208,7 +205,6 @@ impl Engine {
         Ok((Registered { recovery_code }, begun))
     }
 
-    /// Makes a user. Nobody is logged in by it.
     async fn make_user(
         &self,
         name: &UserName,
@@ -233,7 +229,7 @@ impl Engine {
         Ok((registration, clock))
     }
 
-    /// Logs in, and opens a session of twelve hours. The state is for [`crate::SessionFile::save`].
+    /// Logs in and opens a twelve-hour session. Persist the result with [`crate::SessionFile::save`].
     #[boxed]
     pub async fn login(
         &self,
@@ -245,7 +241,7 @@ impl Engine {
         self.begin_session(name, &account.user.leaf, account.opened, &account.clock).await
     }
 
-    /// Whether a user has this password. No session is opened.
+    /// Checks a user's password without opening a session.
     #[boxed]
     pub async fn is_password(&self, name: &UserName, password: &str) -> Result<bool, ClientError> {
         match self.account(name, password).await {
@@ -255,14 +251,14 @@ impl Engine {
         }
     }
 
-    /// Opens the identity key, which signs purges and retention rules. No session is opened.
+    /// Unlocks the identity key, which signs purges and retention rules. No session is opened.
     #[boxed]
     pub async fn unlock(&self, name: &UserName, password: &str) -> Result<Unlocked, ClientError> {
         Ok(Unlocked(self.account(name, password).await?.opened.keyring.identity))
     }
 
-    /// Logs in a user in gateway custody. Whoever keeps the keys elsewhere is refused, and only after the
-    /// password proved right: nobody else learns of a name where its keys are.
+    /// Logs in a user in gateway custody. A user in local custody is rejected only after the password is verified, so
+    /// that the custody mode does not leak to others.
     #[boxed]
     pub async fn login_in_custody(
         &self,
@@ -276,7 +272,7 @@ impl Engine {
         self.begin_in_custody(name, &account.user.leaf, account.opened, &account.clock).await
     }
 
-    /// Takes up the session of a bearer token, from what the cluster keeps of it.
+    /// Resumes the session of a bearer token from the encrypted state that the cluster stores.
     #[boxed]
     pub async fn take_up(&self, token: &BearerToken) -> Result<Session, ClientError> {
         let hash = token.session().as_hash().as_bytes().to_vec();
@@ -288,7 +284,7 @@ impl Engine {
             }
             Err(status) => return Err(ClientError::of_status(&status)),
         };
-        // What an ended session is told depends on the token like everything else.
+        // Check the token first, so that only its holder learns that the session has ended.
         let kept = token.open(&self.pinned.cluster, &answer.sealed);
         let kept = kept.map_err(|_| ClientError::WrongToken)?;
         if answer.ended {
@@ -297,7 +293,7 @@ impl Engine {
         self.session(self.state_of_kept(kept).await?)
     }
 
-    /// Opens a session and leaves it with the cluster, sealed under a new token.
+    /// Opens a session and stores it in the cluster, encrypted under a new bearer token.
     async fn begin_in_custody(
         &self,
         name: &UserName,
@@ -313,8 +309,8 @@ impl Engine {
         Ok(CustodySession { token, session })
     }
 
-    /// Gives the user another password. The recovery code stays good, and the old password opens nothing that is stored from now
-    /// on.
+    /// Changes the password. The recovery code stays valid, and the old password cannot unlock keyrings stored
+    /// afterwards.
     #[boxed]
     pub async fn change_password(
         &self,
@@ -334,8 +330,8 @@ impl Engine {
             .await
     }
 
-    /// Gives a user who has the recovery code another password, and another recovery code, which is to be
-    /// shown once. The old ones open nothing that is stored from now on.
+    /// Resets the password with the recovery code, and returns a new code to be shown once. The old password and code
+    /// cannot unlock keyrings stored afterwards.
     #[boxed]
     pub async fn recover(
         &self,
@@ -347,7 +343,7 @@ impl Engine {
         self.recover_at(Custody::Local, name, code, new, open).await
     }
 
-    /// The same on the user's machine or at a gateway, which never opens the keys of a user in local custody.
+    /// Like [`Self::recover`], running on `host`. A gateway never unlocks the keys of a user in local custody.
     #[boxed]
     pub async fn recover_at(
         &self,
@@ -366,8 +362,8 @@ impl Engine {
             Code::NotFound => ClientError::NotFound { what: format!("the user {name}") },
             _ => ClientError::of_status(&status),
         })?;
-        // As at a login, nothing of it is believed. That the code opens it shows that the user made it:
-        // no server can wrap a key for a code it does not know.
+        // As at login, the response is untrusted. If the code unlocks the keyring, the user created it: a server cannot
+        // wrap a key for a code that it does not know.
         let proof: OpProof = decode("user record", &answer.user_proof)?;
         let user = user_record(&proof, &cluster, name)?;
         if host == Custody::Gateway && user.leaf.custody != host {
@@ -385,7 +381,7 @@ impl Engine {
         self.seal_keyring_anew(name, &user, &opened.keyring, (new, open), &clock).await
     }
 
-    /// Gives a user who knows the password another recovery code, which is to be shown once. The old one opens nothing any more.
+    /// Replaces the recovery code and invalidates the old one. The new code is to be shown once.
     #[boxed]
     pub async fn change_recovery_code(
         &self,
@@ -398,8 +394,8 @@ impl Engine {
         self.seal_keyring_anew(name, &user, &opened.keyring, with, &clock).await
     }
 
-    /// Seals the keyring under a new key, for a password and a new recovery code: whoever got hold of the old key opens nothing
-    /// that comes.
+    /// Re-encrypts the keyring under a new key, wrapped for the password and a new recovery code. A leaked old key
+    /// cannot decrypt later keyrings.
     async fn seal_keyring_anew(
         &self,
         name: &UserName,
@@ -423,7 +419,7 @@ impl Engine {
         Ok(Registered { recovery_code })
     }
 
-    /// Puts the next epoch of a user's keyring, and the login record it belongs to, into the user record.
+    /// Updates the user record with the next keyring epoch and its login record.
     async fn replace_keyring(
         &self,
         (name, user): (&UserName, &Checked<UserLeaf>),
@@ -448,7 +444,7 @@ impl Engine {
             ops.push(PlannedOp::new(Op::EndSessions, Vec::new()));
         }
         let submitted = match self.submit_as(signer, clock, &ops, need).await {
-            // Members of an earlier release do not know how to end sessions, and refuse both.
+            // Members of an earlier release do not support `EndSessions`, and reject both ops.
             Err(ClientError::Refused { .. }) if ops.len() > 1 && !self.pin.is_required() => {
                 tracing::warn!(
                     "existing sessions were not revoked because the cluster is being upgraded"
@@ -460,7 +456,7 @@ impl Engine {
         submitted?.map(drop).map_err(|rejection| ClientError::rejected(rejection, name.as_str()))
     }
 
-    /// The account of a user who can prove the password.
+    /// Verifies the password and unlocks the account, restarting the login if it expires.
     async fn account(&self, name: &UserName, password: &str) -> Result<Account, ClientError> {
         let mut attempt = 1;
         loop {
@@ -470,7 +466,7 @@ impl Engine {
                     return Ok(account);
                 }
                 Err(LoginStop::BeginAnew(status)) if attempt < LOGIN_ATTEMPTS => {
-                    tracing::debug!(code = ?status.code(), "a login begins anew");
+                    tracing::debug!(code = ?status.code(), "restarting login");
                     attempt += 1;
                 }
                 Err(LoginStop::BeginAnew(status)) => return Err(ClientError::of_status(&status)),
@@ -479,8 +475,8 @@ impl Engine {
         }
     }
 
-    /// Makes a login record for a new password with the server's help; gives also the key that wraps the
-    /// keyring, and what else the server said.
+    /// Runs OPAQUE registration for a new password. Returns the login record, the key that wraps the keyring, and the
+    /// server's response.
     async fn new_login(
         &self,
         name: &UserName,
@@ -500,14 +496,14 @@ impl Engine {
             registration_finish(state, &password, &response, &identity)
         });
         let (record, export_key) = finished.await.map_err(|_| ClientError::Stopped)??;
-        // The members derive the password's key from it at each login.
+        // Members derive the user's OPRF key from the credential ID at each login.
         if !matches!(answer.credential.len(), 0 | CREDENTIAL_BYTES) {
             return Err(ClientError::tampered("the credential ID has the wrong length"));
         }
         Ok(([answer.credential.as_ref(), &record].concat(), export_key, answer))
     }
 
-    /// Opens a session with an opened keyring.
+    /// Opens a session with an unlocked keyring.
     pub(crate) async fn begin_session(
         &self,
         name: &UserName,
@@ -531,7 +527,7 @@ impl Engine {
             .await
     }
 
-    /// Proves the password, and opens the keyring with what that gives.
+    /// Runs the OPAQUE login and unlocks the keyring with its export key.
     async fn prove_password(&self, name: &UserName, password: &str) -> Result<Account, LoginStop> {
         let password = parse_password(password)?;
         let (state, message) = login_start(&password).map_err(ClientError::from)?;
@@ -552,7 +548,7 @@ impl Engine {
         Ok(open_account(&self.pinned.cluster, name, &answer, &export_key, clock)?)
     }
 
-    /// Signs a certificate for `key` and puts it into the log.
+    /// Signs a session certificate for `key` and commits it to the log.
     async fn open_session(
         &self,
         (name, user): (&UserName, &UserLeaf),
@@ -577,13 +573,14 @@ impl Engine {
             let leaf = SessionLeaf { certificate: certificate.clone(), closed: false };
             let key = certificate.certificate.hash();
             let op = Op::OpenSession { session: Change { key, expected: None, leaf } };
-            // The first read of the session shows that it is in the log, and is confirmed.
+            // No cross-check is needed: the session's first read proves that it is in the log, and that read is
+            // confirmed.
             let ops = [PlannedOp::new(op, Vec::new())];
             match self.submit_as((name, user.principal, identity), clock, &ops, None).await? {
                 Ok(_) => return Ok(certificate),
-                // The certificate's times did not fit; submitting has told us log time meanwhile.
+                // The certificate's validity period was off. The submission has updated the log clock, so retry.
                 Err(rejection @ Rejection::Invalid(_)) => last = Some(rejection),
-                // The identity is the user's own: nothing else keeps a session from being opened.
+                // The op is signed by the user's own identity, so suspension is the only reason for a denial.
                 Err(Rejection::Denied) => {
                     let what = "an administrator has suspended this user".to_owned();
                     return Err(ClientError::Denied { what });
@@ -595,7 +592,7 @@ impl Engine {
         Err(ClientError::rejected(rejection, "the session"))
     }
 
-    /// Fetches what else a session needs: the home's access list.
+    /// Builds the session state, fetching the home's access list.
     async fn session_state(
         &self,
         whose: Whose<'_>,
@@ -606,7 +603,7 @@ impl Engine {
         self.session_state_by(whose, certificate, secrets, former).await
     }
 
-    /// The same for a user who had these identities before.
+    /// Like [`Self::session_state`], given the user's previous identities.
     async fn session_state_by(
         &self,
         whose: Whose<'_>,
@@ -638,7 +635,7 @@ impl Engine {
         })
     }
 
-    /// A session from its state.
+    /// Resumes a session from its saved state.
     pub fn session(&self, state: SessionState) -> Result<Session, ClientError> {
         Session::resume_with(
             Arc::clone(&self.transport),
@@ -649,7 +646,6 @@ impl Engine {
     }
 }
 
-/// Whose session it is.
 struct Whose<'a> {
     name: &'a UserName,
     principal: PrincipalId,
@@ -657,7 +653,7 @@ struct Whose<'a> {
     identity: PublicKey,
 }
 
-/// A user whose keyring is open.
+/// A user whose keyring is unlocked.
 struct Account {
     user: Checked<UserLeaf>,
     sealed: SealedKeyring,
@@ -665,11 +661,9 @@ struct Account {
     clock: LogClock,
 }
 
-/// Why a login stopped.
 enum LoginStop {
-    /// The member that began it does not know it any more.
+    /// The member has lost the login state, so the login must restart.
     BeginAnew(Status),
-    /// Anything else.
     Failed(ClientError),
 }
 
@@ -679,7 +673,7 @@ impl LoginStop {
         if unknown || matches!(status.code(), Code::NotFound | Code::Aborted) {
             return Self::BeginAnew(status);
         }
-        // Whoever fails to prove the password hears the same as whoever does not exist.
+        // A wrong password and an unknown user are indistinguishable.
         if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) {
             return Self::Failed(ClientError::WrongPassword);
         }
@@ -703,9 +697,8 @@ fn parse_password(typed: &str) -> Result<Password, ClientError> {
     })
 }
 
-/// Opens what a proven password is answered with. Nothing in it is believed: the record must be signed
-/// by the identity it names, the keyring must be the one the record names, and the keys inside must be
-/// the record's.
+/// Verifies the untrusted login response and unlocks the keyring. The user record must be signed by its own identity,
+/// the keyring must match the record's hash, and the keys inside must match the record's public keys.
 fn open_account(
     cluster: &ClusterId,
     name: &UserName,
@@ -722,7 +715,7 @@ fn open_account(
     Ok(Account { user, sealed, opened, clock })
 }
 
-/// The sealed keyring, if it is the one the user record names.
+/// Decodes the encrypted keyring, after checking it against the user record.
 fn check_keyring(user: &UserLeaf, blob: &[u8]) -> Result<SealedKeyring, ClientError> {
     if payload_hash(blob) != user.keyring {
         return Err(ClientError::tampered("the keyring does not match the user record"));
@@ -736,7 +729,7 @@ fn check_keyring(user: &UserLeaf, blob: &[u8]) -> Result<SealedKeyring, ClientEr
     Ok(sealed)
 }
 
-/// Everything that comes into being with a user.
+/// A new user's record, keys and registration op.
 pub(crate) struct Registration {
     pub(crate) user: UserLeaf,
     pub(crate) opened: OpenKeyring,
@@ -768,7 +761,7 @@ impl Registration {
     }
 }
 
-/// The record of a new user, and the op that makes it with a home, with its payloads beside it.
+/// Builds a new user's record and the op, with payloads, that registers the user and creates their home.
 pub(crate) fn register_op(
     cluster: ClusterId,
     name: &UserName,

@@ -1,9 +1,8 @@
-//! Administration: the signed records that change a cluster. What is signed here is checked by every
-//! member, and by everybody who follows the cluster from its first descriptor on.
+//! Cluster administration: signed descriptors, layouts and orders. Every member verifies them, as does every client
+//! that follows the descriptor chain.
 //!
-//! A descriptor or an order begins as a proposal, is signed by as many administrators as the quorum says,
-//! each on a machine of their own, and is then submitted. Where one signature is enough, the same three
-//! steps follow each other at once.
+//! A descriptor or order starts as a proposal, is signed by a quorum of administrators on their own machines, and is
+//! then submitted. With a quorum of one, the three steps run together.
 
 mod alerts;
 pub(crate) mod audit;
@@ -28,7 +27,7 @@ use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A cluster, as an administrator sees it.
+/// An administrator's connection to a cluster.
 pub struct Administration {
     cluster: ClusterId,
     followed: Followed,
@@ -37,12 +36,11 @@ pub struct Administration {
     transport: GatewayTransport,
 }
 
-/// The layouts by which nodes hold chunks.
+/// The layouts that determine chunk placement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layouts {
-    /// The one in force.
     pub current: Layout,
-    /// Those before it that are not retired, newest first.
+    /// Previous layouts that are not yet retired, newest first.
     pub former: Vec<Layout>,
 }
 
@@ -56,7 +54,7 @@ pub struct Affected {
 }
 
 impl Administration {
-    /// Meets the cluster behind `endpoint`, as [`Pinned::meet`] does.
+    /// Connects to the cluster at `endpoint` and checks its pin, like [`Pinned::meet`].
     #[boxed]
     pub async fn connect(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
         let pinned = Pinned::meet(endpoint, state_dir).await?;
@@ -73,7 +71,6 @@ impl Administration {
         &self.transport
     }
 
-    /// The cluster's id.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -83,12 +80,11 @@ impl Administration {
         &self.followed.descriptor
     }
 
-    /// The signed descriptors after the first: what a new process is given along with that.
+    /// The signed descriptors after the first. A new server needs them along with the first.
     pub fn successors(&self) -> &[Vec<u8>] {
         &self.pinned.successors
     }
 
-    /// The state of the cluster.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         self.transport
@@ -97,7 +93,7 @@ impl Administration {
             .map_err(|status| ClientError::of_status(&status))
     }
 
-    /// The layouts, checked.
+    /// Fetches and verifies the layouts.
     #[boxed]
     pub async fn layouts(&self) -> Result<Layouts, ClientError> {
         let request = pb::GetDescriptorRequest { known_number: self.descriptor().number };
@@ -112,7 +108,8 @@ impl Administration {
         Ok(Layouts { current: verify(&answer.layout)?, former: former.collect::<Result<_, _>>()? })
     }
 
-    /// Users and groups after a name, in order, with what their homes use; none behind the last one. By the word of a server.
+    /// Lists a page of users and groups after the name `after`, with their usage. An empty page is the end. The result
+    /// is unverified.
     #[boxed]
     pub async fn users(
         &self,
@@ -133,7 +130,7 @@ impl Administration {
         Ok(answer.map_err(|status| ClientError::of_status(&status))?.users)
     }
 
-    /// Proposes the descriptor that `change` makes of the one in force.
+    /// Proposes the next descriptor: the current one with `change` applied.
     pub fn propose_descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Proposal {
         let mut next = self.descriptor().clone();
         next.number = next.number.saturating_add(1);
@@ -142,7 +139,7 @@ impl Administration {
         Proposal::of_descriptor(self.cluster, &next)
     }
 
-    /// Proposes the next order; `user` says whose home it names.
+    /// Proposes the next order. `user` names the user that it applies to.
     #[boxed]
     pub async fn propose_order(
         &self,
@@ -153,8 +150,8 @@ impl Administration {
         Ok(Proposal::of_order(self.cluster, &Order { number, what }, user))
     }
 
-    /// Compares a proposal with what the cluster has now. That a user's home is the one an order names is
-    /// by the word of the server, as with [`Self::home_of`].
+    /// Compares a proposal with the cluster's current state. As in [`Self::home_of`], the server is trusted to map the
+    /// order's user to a home.
     #[boxed]
     pub async fn review(&self, proposal: &Proposal) -> Result<Review, ClientError> {
         let review = proposal.review(self.present().await?.borrowed())?;
@@ -162,7 +159,7 @@ impl Administration {
         Ok(review)
     }
 
-    /// Adds a signature to a proposal, and says what it comes to with it.
+    /// Adds a signature to a proposal and returns the updated review.
     #[boxed]
     pub async fn sign(
         &self,
@@ -174,7 +171,7 @@ impl Administration {
         Ok(review)
     }
 
-    /// Has a proposal carried out that enough administrators have signed. If it suspends a user, returns who is affected.
+    /// Submits a proposal that has a quorum of signatures. If it suspends a user, returns who is affected.
     #[boxed]
     pub async fn submit(&mut self, proposal: &Proposal) -> Result<Affected, ClientError> {
         let signed = proposal.enough(self.present().await?.borrowed())?;
@@ -237,7 +234,7 @@ impl Administration {
         Err(ClientError::Invalid { what })
     }
 
-    /// Signs a layout, and puts it in force. A layout takes one administrator, whatever the quorum.
+    /// Signs and activates a layout. One administrator is enough, regardless of the quorum.
     pub async fn change_layout(
         &self,
         administrator: &impl Signer,
@@ -248,20 +245,21 @@ impl Administration {
         changed.map(|_| ()).map_err(|status| ClientError::of_status(&status))
     }
 
-    /// The root of a user's home, by the word of the server; it only says whom an order is about.
+    /// The root inode of a user's home, as reported by the server. It is unverified, and only selects the target of an
+    /// order.
     #[boxed]
     pub async fn home_of(&self, name: &UserName) -> Result<InodeId, ClientError> {
         usage::home_of(&self.transport, name).await
     }
 
-    /// The id of a user, by the word of the server as well.
+    /// A user's ID, as reported by the server (unverified).
     #[boxed]
     pub async fn principal_of(&self, name: &UserName) -> Result<PrincipalId, ClientError> {
         usage::principal_of(&self.transport, name).await
     }
 
-    /// Whether these administrators have signed all layouts by which nodes hold chunks. They have to, for
-    /// that is how everybody checks them.
+    /// Whether every unretired layout is signed by one of these administrators. Otherwise the layouts could not be
+    /// verified.
     #[boxed]
     pub async fn layouts_are_signed_by(
         &self,
@@ -276,7 +274,7 @@ impl Administration {
     }
 }
 
-/// What the cluster has at the moment.
+/// The cluster's current descriptor and order number.
 struct Now {
     cluster: ClusterId,
     descriptor: Descriptor,

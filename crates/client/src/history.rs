@@ -1,4 +1,4 @@
-//! The past: versions, the trash, and sessions that read an earlier revision.
+//! History: versions, the trash, retention, and point-in-time reads.
 
 pub(crate) mod past;
 pub(crate) mod retention;

@@ -1,4 +1,5 @@
-//! What a file system needs: lookups and listings with all attributes, and open files whose changes become one version.
+//! The API for a file system: lookups and listings with all attributes, and open files whose changes are committed as
+//! one version.
 
 pub(crate) mod anchor;
 pub(crate) mod attributes;

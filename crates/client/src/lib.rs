@@ -1,11 +1,10 @@
-//! The end-to-end engine: the one place where plaintext exists. It speaks to a cluster through a
-//! [`transport::Transport`], signs and seals whatever it sends, and verifies whatever it is handed
-//! before a byte of it is used.
+//! The client engine, the only code that handles plaintext. It talks to a cluster through a [`transport::Transport`],
+//! signs and encrypts everything that it sends, and verifies everything that it receives before use.
 //!
-//! Each folder is a layer that uses only those before it: `types`, `util`, `local`, `transport`, `metadata`, `chunk`,
+//! Each module is a layer that uses only those before it: `types`, `util`, `local`, `transport`, `metadata`, `chunk`,
 //! `session`, `namespace`, `history`, `file`, `inodes`, `tree`, `peer`, `admin`, `account`.
 //!
-//! Nothing here prints, and no task outlives the session that started it.
+//! The crate prints nothing, and no task outlives the session that started it.
 
 mod account;
 pub mod admin;

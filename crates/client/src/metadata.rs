@@ -26,7 +26,7 @@ use crate::types::error::ClientError;
 #[derive(Clone)]
 pub(crate) struct Metadata {
     shared: Arc<Shared>,
-    /// The revision that is read; none for the present.
+    /// The revision to read, or `None` for the latest.
     at: Option<u64>,
     /// Where a tolerant view records what its listings skip.
     skipped: Option<Skipped>,
@@ -55,7 +55,7 @@ impl Metadata {
         Self { shared: Arc::new(shared), at: None, skipped: None }
     }
 
-    /// The same view of an earlier revision.
+    /// This view at an earlier revision.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
         Self { at: Some(at), ..self.clone() }
     }
@@ -64,7 +64,7 @@ impl Metadata {
         Self { skipped: None, ..self.clone() }
     }
 
-    /// The revision that is read; 0 for the present.
+    /// The revision to read, or 0 for the latest.
     pub(crate) fn at(&self) -> u64 {
         self.at.unwrap_or_default()
     }
@@ -73,7 +73,7 @@ impl Metadata {
         self.at.is_some()
     }
 
-    /// The queue of changes, which only a view of the present has.
+    /// The commit queue. Fails for a view of a past revision.
     pub(crate) fn changes(&self) -> Result<&Changes, ClientError> {
         match self.at {
             None => Ok(&self.shared.changes),

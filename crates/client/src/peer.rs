@@ -1,4 +1,4 @@
-//! Features between users and their machines: presence, lending, publishing and messages.
+//! Peer features: presence, lending disk space, publishing and messages.
 
 mod disclosure;
 pub(crate) mod lend;

@@ -27,7 +27,7 @@ use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A logged-in user. Clones share everything.
+/// A logged-in user. Clones share their connections, caches and keys.
 #[derive(Clone)]
 pub struct Session {
     shared: Arc<Shared>,
@@ -36,12 +36,12 @@ pub struct Session {
 }
 
 impl Session {
-    /// Takes up a session that was kept. Nothing is connected yet. Needs a tokio runtime.
+    /// Resumes a saved session. Connects lazily. Requires a tokio runtime.
     pub fn resume(state: SessionState, state_dir: &StateDir) -> Result<Self, ClientError> {
         Self::resume_by(state, state_dir, ChunkRoute::Auto)
     }
 
-    /// As [`Self::resume`], with chunks by `route`.
+    /// Like [`Self::resume`], with an explicit route for chunk traffic.
     pub fn resume_by(
         state: SessionState,
         state_dir: &StateDir,
@@ -56,7 +56,7 @@ impl Session {
         self.metadata.name()
     }
 
-    /// When the session ends by itself, in log time.
+    /// The session's expiry, in log time.
     pub fn expires(&self) -> LogTime {
         self.connection().login().certificate.certificate.expires
     }
@@ -73,49 +73,48 @@ impl Session {
         self.metadata.attrs_of(home.inode, &home.vault).await.map(drop)
     }
 
-    /// The past revision that this session reads; none for the present.
+    /// The past revision that this session reads, or `None` for the current state.
     pub fn revision(&self) -> Option<u64> {
         self.metadata.is_past().then(|| self.metadata.at())
     }
 
-    /// The state of the cluster.
+    /// Fetches the cluster status.
     #[boxed]
     pub async fn status(&self) -> Result<pb::GetStatusResponse, ClientError> {
         let status = self.connection().transport.get_status(None, pb::GetStatusRequest {}).await;
         status.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Which storage nodes are within reach of this machine; none where it is not known.
+    /// Probes which storage nodes are reachable from this machine. Returns `None` if that is unknown.
     #[boxed]
     pub async fn reach(&self) -> Option<Reach> {
         self.connection().transport.reach().await
     }
 
-    /// By which ways chunks went so far.
+    /// Chunk traffic so far, by route.
     pub fn ways(&self) -> Ways {
         let peers = self.sources().traffic();
         Ways { peers, ..self.connection().transport.ways() }
     }
 
-    /// Stores no more than so many bytes of chunks a second, and fetches no more; 0 is no limit.
+    /// Limits the upload rate and the download rate of chunks, each separately. 0 is unlimited.
     pub fn limit_bandwidth(&self, bytes_per_second: u64) {
         self.chunks().upload_limit.set(bytes_per_second);
         self.chunks().download_limit.set(bytes_per_second);
     }
 
-    /// Waits, not for long, for third copies of chunks that are still on their way. What is left then, storage
-    /// nodes fetch from each other.
+    /// Waits briefly for third replicas that are still being written. Storage nodes repair any that remain missing.
     #[boxed]
     pub async fn settle(&self) {
         self.connection().transport.settle().await;
     }
 
-    /// Whose session it is.
+    /// The user's principal ID.
     pub fn principal(&self) -> PrincipalId {
         self.connection().principal
     }
 
-    /// Whether this machine can remember what it sees of the cluster. Who works on without that finds a rollback only by chance.
+    /// Checks that the watermarks can be saved. Without them, rollback detection is unreliable.
     #[boxed]
     pub async fn can_save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
@@ -124,8 +123,8 @@ impl Session {
             .map_err(|_| ClientError::Stopped)?
     }
 
-    /// Writes down what was seen of the cluster. Operations do this themselves every few seconds; a
-    /// command does it once more at its end.
+    /// Saves the watermarks and other verified state. Operations do this every few seconds; commands call it again
+    /// before exiting.
     #[boxed]
     pub async fn save_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
@@ -138,7 +137,7 @@ impl Session {
         .map_err(|_| ClientError::Stopped)?
     }
 
-    /// Adopts what other processes on this machine have seen of the cluster, so that this one accepts nothing older.
+    /// Loads the watermarks saved by other processes on this machine, so that this one accepts no older state.
     #[boxed]
     pub async fn load_marks(&self) -> Result<(), ClientError> {
         let connection = Arc::clone(self.connection());
@@ -149,7 +148,7 @@ impl Session {
         .map_err(|_| ClientError::Stopped)?
     }
 
-    /// What names the session.
+    /// The hash of the session certificate, which identifies the session.
     pub fn certificate(&self) -> coffer_model::session::CertificateHash {
         self.connection().login().credentials.certificate()
     }

@@ -1,5 +1,5 @@
-//! A cluster in memory: the real state machine, nodes that keep chunks in a map and sign real receipts,
-//! and a place where a test can play the attacker, on any answer, just before it is handed out.
+//! An in-memory cluster for tests: the real state machine, storage nodes that keep chunks in a map and sign real
+//! receipts, and hooks to tamper with any response.
 
 #![allow(clippy::unwrap_used)]
 
@@ -59,22 +59,22 @@ pub(crate) mod signing;
 
 pub use self::facade::TestCluster;
 
-/// Log time when the cluster begins, in milliseconds.
+/// The initial log time, in Unix milliseconds.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
-/// How long nodes promise to keep what nobody has named, if a test says nothing else.
+/// Default validity period of receipts.
 pub(crate) const KEEP_MS: u64 = 3600 * 1000;
 
-/// What a test does in place of an answer.
+/// A hook that may fail a call before it runs.
 type Interrupt = Box<dyn FnMut() -> Option<Status> + Send>;
-/// What a test does to an answer.
+/// A hook that modifies a response.
 type Tamper<T> = Mutex<Option<Box<dyn FnMut(&mut T) + Send>>>;
 
-/// How the cluster is unavailable.
+/// A simulated outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
     /// Reads, listings and submissions fail.
     Unreachable,
-    /// Submissions are applied, but fail.
+    /// Submissions are applied, but return an error.
     LostReplies,
 }
 
@@ -88,31 +88,31 @@ pub(crate) struct FakeCluster {
     pub(crate) nodes: Vec<(NodeId, IdentityKey)>,
     state: Mutex<State>,
     outage: Mutex<Option<Outage>>,
-    /// How many calls there were, by name.
+    /// Call counts by RPC name.
     pub(crate) calls: Mutex<BTreeMap<&'static str, u64>>,
     pub(crate) chunk_bytes: AtomicU64,
     pub(crate) on_read: Tamper<pb::ReadResponse>,
     pub(crate) on_list: Tamper<pb::ListResponse>,
     pub(crate) on_put: Tamper<pb::PutChunksResponse>,
     pub(crate) on_get: Tamper<pb::GetChunksResponse>,
-    /// Runs before a submission is applied, and may answer it instead.
+    /// Runs before a submission is applied, and may fail it instead.
     pub(crate) on_submit: Mutex<Option<Interrupt>>,
-    /// Runs before chunks are stored, and may refuse them.
+    /// Runs before chunks are stored, and may fail the call.
     pub(crate) before_put: Mutex<Option<Interrupt>>,
-    /// The same before chunks are given.
+    /// Runs before chunks are read, and may fail the call.
     pub(crate) before_get: Mutex<Option<Interrupt>>,
-    /// The listing's pages are this short.
+    /// Maximum page size of listings.
     pub(crate) page_max: Mutex<usize>,
-    /// How long nodes promise to keep what nobody has named.
+    /// Validity period of receipts.
     pub(crate) keep_ms: AtomicU64,
-    /// How many listings are interrupted at their second page.
+    /// Number of upcoming continuation pages that fail with `SNAPSHOT_GONE`.
     pub(crate) snapshots_lost: AtomicU64,
     pub(crate) known_peers: Mutex<peers::KnownPeers>,
-    /// What clients have reported.
+    /// Findings reported by clients.
     pub(crate) reports: Mutex<Vec<pb::ReportFindingRequest>>,
 }
 
-/// A user with what opens the keyring.
+/// A registered user, with the recovery code that unlocks the keyring.
 pub(crate) struct TestUser {
     pub(crate) name: UserName,
     pub(crate) owner: KeyringOwner,
@@ -220,7 +220,7 @@ impl FakeCluster {
         fake
     }
 
-    /// Moves log time.
+    /// Advances log time to `ms`.
     pub(crate) fn tick(&self, ms: u64) {
         let reading = |(id, key): (u64, &IdentityKey)| {
             let (member, time) = (MemberId::from_u64(id), LogTime::from_unix_ms(ms));
@@ -236,7 +236,7 @@ impl FakeCluster {
         encode(&Position::sign(&self.cluster, member, revision, &self.members[0])).into()
     }
 
-    /// Has another file name a chunk.
+    /// Makes an unrelated file reference a chunk.
     pub(crate) fn claim(&self, chunk: ChunkId) {
         let mut state = self.state();
         let row = ChunkRow {
@@ -276,7 +276,7 @@ impl FakeCluster {
         }
     }
 
-    /// A new user. Login itself needs the server half, which is elsewhere.
+    /// Registers a user without OPAQUE, whose server half is in another crate.
     pub(crate) async fn register(self: &Arc<Self>, name: &str) -> TestUser {
         let name: UserName = name.parse().unwrap();
         let (keyring, key) = (Keyring::generate(), KeyringKey::generate());
@@ -300,7 +300,7 @@ impl FakeCluster {
         TestUser { name, owner, leaf, sealed, code }
     }
 
-    /// The same user with new keys, as a program with the password makes them.
+    /// Rotates a user's keys, as a client that has the password would.
     pub(crate) async fn renew(self: &Arc<Self>, user: TestUser, dir: &StateDir) -> TestUser {
         let state = self.login_state(&user, dir).await;
         let old = user.sealed.open_with_recovery(&user.owner, &user.code).unwrap().keyring;
@@ -326,13 +326,13 @@ impl FakeCluster {
         engine.submit_as(by, &LogClock::default(), &[op], None).await.unwrap().unwrap();
     }
 
-    /// A session of a user.
+    /// Opens a new session.
     pub(crate) async fn login(self: &Arc<Self>, user: &TestUser, dir: &StateDir) -> Session {
         let state = self.login_state(user, dir).await;
         Session::resume_over(self.clone(), state, dir).unwrap()
     }
 
-    /// The state of a new session of a user.
+    /// Creates the state of a new session.
     pub(crate) async fn login_state(
         self: &Arc<Self>,
         user: &TestUser,
@@ -348,17 +348,17 @@ impl FakeCluster {
         self.calls.lock().get(name).copied().unwrap_or(0)
     }
 
-    /// Loses chunks on all nodes, those for which `lose` says so.
+    /// Deletes the chunks for which `lose` returns true from all nodes.
     pub(crate) fn lose_chunks(&self, mut lose: impl FnMut(&ChunkId) -> bool) {
         self.state().chunks.retain(|id, _| !lose(id));
     }
 
-    /// The directory's state, for [`Self::restore`].
+    /// Copies the metadata state, for [`Self::restore`].
     pub(crate) fn snapshot(&self) -> MemoryTables {
         self.state().tables.clone()
     }
 
-    /// Resets the directory. Chunks stay.
+    /// Resets the metadata state. Chunks are unaffected.
     pub(crate) fn restore(&self, tables: &MemoryTables) {
         let mut state = self.state();
         if state.tables != *tables {
@@ -384,7 +384,7 @@ impl FakeCluster {
     fn principal(&self, tables: &MemoryTables, session: &Credentials) -> Result<Caller, Status> {
         self.fail_during(Outage::Unreachable)?;
         let proof = session.proof();
-        // The proof's time is by the real clock; its form and signature are what matters here.
+        // The proof's expiry uses the real clock, so it is ignored here.
         let (bytes, _): (Vec<u8>, coffer_model::signing::Signature) =
             decode("proof", &proof).unwrap();
         let proof: SessionProof = decode("proof", &bytes).unwrap();
@@ -405,7 +405,7 @@ impl FakeCluster {
         ticket.sign(&self.members[0]).into()
     }
 
-    /// Receipts of two nodes.
+    /// Signs receipts for a chunk with the keys of two nodes.
     pub(crate) fn receipts(&self, id: ChunkId, length: usize) -> Vec<Bytes> {
         let now = query::log_time(&self.state().tables).unwrap();
         let nodes = self.nodes.iter().take(2);
@@ -437,7 +437,7 @@ struct Caller {
     proof: SessionProof,
 }
 
-/// An answer in the making.
+/// Builds a response and collects its proofs.
 struct Answers<'a> {
     fake: &'a FakeCluster,
     tables: &'a MemoryTables,
@@ -592,7 +592,7 @@ impl Answers<'_> {
                     sequence: before.sequence,
                     index: before.index.try_into().unwrap(),
                 });
-                // Few at a time, so that tests meet the next page.
+                // Small pages, so that tests exercise pagination.
                 let (found, next) =
                     query::holdings(self.tables, principal, &key, before, 2).map_err(refused)?;
                 let holdings = found.into_iter().map(|held| self.holding(key, held)).collect();
@@ -640,7 +640,7 @@ impl Answers<'_> {
             }
             Query::Shared(asked) => {
                 let after = (!asked.after.is_empty()).then(|| inode(&asked.after));
-                // Few at a time, so that tests meet the next page.
+                // Small pages, so that tests exercise pagination.
                 let with = PrincipalId::try_from(&asked.principal[..]).unwrap_or(principal);
                 let found = query::shared_with(self.tables, principal, &with, after.as_ref(), 2);
                 let (found, next) = found.map_err(refused)?;
@@ -1015,7 +1015,7 @@ impl FakeCluster {
 
 fn ready<'a, T: Send + 'a>(answer: Result<T, Status>) -> Answer<'a, T> {
     Box::pin(async move {
-        // So that others get a turn, as they do while a real call is under way.
+        // Yield to other tasks, as a real call would.
         tokio::task::yield_now().await;
         answer
     })

@@ -1,5 +1,5 @@
-//! The engine against the real state machine: what it does when all is well, when things fail, and when
-//! the servers lie. Each lie must give a typed error and no byte of plaintext.
+//! Tests of the client against the real state machine: normal operation, failures and malicious servers. Every forged
+//! response must produce a typed error and no plaintext.
 
 use std::fs;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -52,7 +52,7 @@ mod syncs;
 mod trees;
 mod verifies;
 
-/// A cluster with one user who is logged in.
+/// A cluster with one logged-in user.
 pub(crate) struct World {
     cluster: Arc<FakeCluster>,
     user: TestUser,
@@ -76,7 +76,7 @@ impl World {
         Self { cluster, user, session, dir }
     }
 
-    /// Another session of the same user, with a memory of its own where `apart`.
+    /// Opens another session of the same user, with the state directory `state_name`. The first session uses `"state"`.
     async fn again(&self, apart: &str) -> Session {
         self.cluster.login(&self.user, &StateDir::at(self.dir.path().join(apart))).await
     }
@@ -117,7 +117,7 @@ fn path(text: &str) -> RemotePath {
     text.parse().unwrap()
 }
 
-/// Bytes that do not repeat and are not zeros.
+/// Deterministic pseudo-random bytes.
 fn noise(length: usize, seed: u8) -> Vec<u8> {
     let mut bytes = vec![0; length];
     blake3::Hasher::new_keyed(&[seed; 32]).finalize_xof().fill(&mut bytes);
@@ -137,7 +137,7 @@ async fn files_of_every_length_come_back() {
         assert!(world.get("/ada/file").await.unwrap() == content, "{length}");
         let stat = world.session.stat(&path("/ada/file")).await.unwrap();
         assert_eq!((stat.length, stat.version), (length as u64, report.version));
-        // Short content lies in the version, and takes no chunk.
+        // Small content is stored inline, without a chunk.
         assert_eq!(
             report.transfer.slots_sent,
             if length > 4096 { length.div_ceil(MIB) as u64 } else { 0 }
@@ -202,7 +202,7 @@ async fn names_are_made_listed_moved_removed_and_brought_back() {
     assert!(matches!(world.get("/ada/a/b/one").await, Err(ClientError::NotFound { .. })));
     session.rename(&path("/ada/a/moved"), &path("/ada/a/b/two")).await.unwrap();
     assert!(world.get("/ada/a/b/two").await.unwrap() == b"one");
-    // A directory that was cached under another name, with everything in it.
+    // Rename a non-empty directory that is cached under its old name.
     session.rename(&path("/ada/a/b"), &path("/ada/z")).await.unwrap();
     assert!(world.get("/ada/z/two").await.unwrap() == b"one");
     assert!(matches!(world.get("/ada/a/b/two").await, Err(ClientError::NotFound { .. })));
@@ -234,7 +234,7 @@ async fn names_are_made_listed_moved_removed_and_brought_back() {
     assert!(world.get("/ada/z/two").await.unwrap() == b"one");
     session.remove(&path("/ada/z/two"), false).await.unwrap();
     world.put("/ada/z/two", b"again").await;
-    // The name has held two files before this one.
+    // The name had two earlier files.
     assert_eq!(session.stat(&path("/ada/z/two")).await.unwrap().version, 3);
 
     let other = session.list(&path("/bob"), false).await;
@@ -251,7 +251,7 @@ async fn a_warm_path_takes_one_question() {
     world.get("/ada/a/b/c/d/file").await.unwrap();
     assert_eq!(world.cluster.calls("read") - before, 1);
 
-    // Another session has replaced a directory on the way: its keys are others.
+    // Another session replaces a directory on the path, which invalidates the cached keys.
     let other = world.again("other").await;
     other.rename(&path("/ada/a/b"), &path("/ada/a/old")).await.unwrap();
     other.mkdir(&path("/ada/a/b/c/d"), true).await.unwrap();
@@ -283,7 +283,7 @@ async fn listings_go_through_all_pages_and_begin_anew_when_their_snapshot_is_gon
     assert!(matches!(stopped, Err(ClientError::Unavailable { .. })));
 }
 
-/// Counts the entries that a cluster gives in listings from now on.
+/// Counts the full entries that the cluster returns in listings from now on.
 fn count_entries(world: &World) -> Arc<AtomicU64> {
     let given = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&given);
@@ -306,7 +306,7 @@ async fn a_directory_that_is_known_is_listed_again_by_what_has_changed_in_it() {
     assert_eq!(world.session.list(&home, false).await.unwrap(), first);
     assert_eq!(given.load(Ordering::Relaxed), 0, "nothing has changed");
 
-    // Somebody else changes a little.
+    // Another session makes a few changes.
     let other = world.again("other").await;
     put(&other, "/ada/07", b"longer", &PutOptions::standard()).await.unwrap();
     put(&other, "/ada/new", b"new", &PutOptions::standard()).await.unwrap();
@@ -314,15 +314,15 @@ async fn a_directory_that_is_known_is_listed_again_by_what_has_changed_in_it() {
     other.rename(&path("/ada/20"), &path("/ada/moved")).await.unwrap();
     other.remove(&path("/ada/30"), false).await.unwrap();
     let again = world.session.list(&home, false).await.unwrap();
-    assert_eq!(given.swap(0, Ordering::Relaxed), 0, "what has changed is asked for by itself");
+    assert_eq!(given.swap(0, Ordering::Relaxed), 0, "changed entries are fetched individually");
     assert_eq!(again, other.list(&home, false).await.unwrap());
     assert_ne!(again, first);
-    // What was removed is another listing.
+    // A listing with deleted entries is cached separately.
     let with_removed = world.session.list(&home, true).await.unwrap();
     assert_eq!(with_removed, other.list(&home, true).await.unwrap());
     assert_eq!(with_removed.len(), again.len() + 1);
 
-    // So much changes that asking for each is not worth it.
+    // Too many changes for an incremental refresh.
     for number in 0..90 {
         put(&other, &format!("/ada/many-{number}"), b"x", &PutOptions::standard()).await.unwrap();
     }
@@ -378,7 +378,7 @@ async fn parts_of_files_are_changed() {
     assert_eq!(report.transfer.slots_sent, 1);
     check(model.clone()).await;
 
-    // Beyond the end: what lies between is zeros, and holes.
+    // Writing past the end leaves holes that read as zeros.
     session.overwrite_range(&file, 1_000_000, b"far", &plain).await.unwrap();
     model.resize(1_000_000, 0);
     model.extend_from_slice(b"far");
@@ -397,7 +397,7 @@ async fn parts_of_files_are_changed() {
     model.extend_from_slice(b"tail");
     check(model.clone()).await;
 
-    // At the end of a full slot: no old slot changes, and yet the pages above them do.
+    // Appending after a full slot changes no existing slot, but does change the manifest pages above them.
     session.truncate(&file, 2 << 16, &plain).await.unwrap();
     session.append(&file, &noise(1 << 16, 3), &plain).await.unwrap();
     model.resize(2 << 16, 0);
@@ -439,7 +439,7 @@ async fn attributes_change_and_links_keep_their_target() {
     assert_eq!(link.target.as_deref(), Some(&b"../elsewhere"[..]));
 }
 
-/// Puts under a name as it was found before somebody else came.
+/// Puts to a location that was resolved before a concurrent write.
 async fn put_late(
     session: &Session,
     to: &str,
@@ -481,8 +481,8 @@ async fn a_put_that_loses_its_race_becomes_the_next_version_or_takes_the_name() 
         Source::stream(reader, Path::new("test"))
     };
     let plain = PutOptions::standard();
-    // Both create: what can be sealed again becomes version 2 of the winner's file, a stream takes
-    // the name, and its history. Both commit: version 3 whatever it is.
+    // If both create the file, a source that can be re-read becomes version 2 of the winner's file, and a stream takes
+    // over the name and its history. If both overwrite it, either source becomes version 3.
     for (to, exists, source, version) in [
         ("/ada/a", false, from_memory(), 2),
         ("/ada/b", false, from_stream(), 2),
@@ -499,7 +499,7 @@ async fn a_put_that_loses_its_race_becomes_the_next_version_or_takes_the_name() 
         assert!(world.get(to).await.unwrap() == big, "{to}");
     }
     let names = world.session.list(&path("/ada"), false).await.unwrap();
-    assert_eq!(names.len(), 4, "the spare name is gone");
+    assert_eq!(names.len(), 4, "the temporary name was removed");
 
     let found = world.session.locate(&path("/ada/a"), attrs_and_head()).await.unwrap();
     put(&other, "/ada/a", b"winner", &plain).await.unwrap();
@@ -533,7 +533,7 @@ async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again()
     *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
         stored += answer.stored.len();
         if stored == 3 {
-            // The last chunk is stored: time passes, and one is lost before the commit.
+            // After the last chunk is stored, the receipts expire and one chunk is lost before the commit.
             cluster.tick(START_MS + 3 * KEEP_MS);
             let mut lost = false;
             cluster.lose_chunks(|_| !std::mem::replace(&mut lost, true));
@@ -546,7 +546,7 @@ async fn receipts_that_ran_out_are_renewed_and_only_what_is_gone_is_sent_again()
     assert!(world.get("/ada/file").await.unwrap() == noise(3 * MIB, 1));
 }
 
-/// A stream that gives its content when it has been let go on.
+/// A reader that blocks at offset `after` until it is signalled.
 struct Stalled {
     content: std::io::Cursor<Vec<u8>>,
     after: u64,
@@ -556,7 +556,7 @@ struct Stalled {
 impl std::io::Read for Stalled {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         if self.content.position() == self.after {
-            // Whoever lets it go on may be gone; then the test has failed already.
+            // If the sender is gone, the test has already failed.
             let _ = self.go_on.recv();
             self.after = u64::MAX;
         }
@@ -566,9 +566,8 @@ impl std::io::Read for Stalled {
     }
 }
 
-/// Goal: a stream that comes more slowly than nodes promise loses nothing of what was stored before. Method:
-/// it gives two of three slots and then nothing until receipts were renewed, which happens while it is
-/// waited for.
+/// A stream that is slower than the receipt period loses no stored chunks. It yields two of three slots, then stalls
+/// until the receipts have been renewed.
 ///
 /// Proves S51 of docs/semantics.md.
 #[tokio::test(flavor = "multi_thread")]
@@ -595,9 +594,8 @@ async fn receipts_are_renewed_while_a_stream_gives_nothing() {
     assert!(world.get("/ada/file").await.unwrap() == noise(3 * MIB, 1));
 }
 
-/// Goal: a stream whose receipts ran out before its commit is committed if everything is still there, and
-/// otherwise nothing of it exists. Method: time passes when the last chunk is stored; in the second run a
-/// chunk is lost as well.
+/// A stream whose receipts expired before the commit is committed if all its chunks still exist. Otherwise no file is
+/// created.
 ///
 /// Proves S51 of docs/semantics.md.
 #[tokio::test]
@@ -644,12 +642,12 @@ async fn an_interrupted_upload_goes_on_where_it_was() {
     let mut lost = false;
     world.cluster.lose_chunks(|_| !std::mem::replace(&mut lost, true));
 
-    // Another process of the same user takes it up.
+    // Another process of the same user resumes the upload.
     let again = world.again("state").await;
     let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
     assert_eq!((report.transfer.slots_sent, report.transfer.chunks_skipped), (1, 7));
     assert!(world.get("/ada/file").await.unwrap() == noise(8 * MIB, 1));
-    // It is done, so the next one is a new write.
+    // The upload is complete, so the next put creates a new version.
     let report = again.put_file(&local, &target, &options, &Silent).await.unwrap();
     let sent = (report.transfer.slots_sent, report.transfer.chunks_skipped);
     assert_eq!((report.version, sent), (2, (0, 8)), "its chunks are unchanged");
@@ -686,7 +684,7 @@ async fn a_file_of_many_slots_goes_in_parts_and_is_resumed_between_them() {
     }
     let target = path("/ada/large");
     let options = PutOptions { class: Some(ChunkClass::Small), ..PutOptions::standard() };
-    // The first part is staged, the second is not.
+    // The first part is staged, and the second fails.
     let mut submitted = 0;
     *world.cluster.on_submit.lock() = Some(Box::new(move || {
         submitted += 1;
@@ -740,7 +738,7 @@ async fn time_that_was_guessed_wrong_is_corrected() {
         let outcome = world.session.metadata.changes().unwrap().apply(op.clone()).await.unwrap();
         assert_eq!(outcome.is_ok(), later_ms == 3600, "afterwards the name is in use");
         if later_ms == 3600 {
-            // The very same op again: it was applied, and its answer lost.
+            // Resubmitting the same op succeeds, as after a lost response.
             assert!(world.session.metadata.changes().unwrap().apply(op).await.unwrap().is_ok());
         }
     }
@@ -788,7 +786,7 @@ async fn a_put_with_a_name_is_made_once() {
             let put = world.session.put_bytes(&content, &to, &options).await.unwrap();
             assert_eq!((put.version, put.length), (1, content.len() as u64));
         }
-        // Whoever has lost the answer gets it also after somebody else has written, and nothing is overwritten.
+        // A retry returns the original result even after another write, and overwrites nothing.
         put(&world.session, &to.to_string(), b"other", &PutOptions::standard()).await.unwrap();
         let late = world.session.put_bytes(&content, &to, &options).await.unwrap();
         assert_eq!((late.version, late.length), (1, content.len() as u64));
@@ -820,8 +818,8 @@ async fn pieces_of_any_size_are_one_file_and_a_broken_stream_is_none() {
     }
 }
 
-/// Goal: uploads whose pieces are slow to come take no room from other work of the session. Method: more of them than
-/// a session has room for slots, each silent in its second slot.
+/// Starts more uploads than the session's memory budget has slots, each stalled in its second slot. Other uploads must
+/// still proceed.
 #[tokio::test]
 async fn uploads_that_wait_for_pieces_take_no_room() {
     const UPLOADS: usize = 20;
@@ -844,13 +842,13 @@ async fn uploads_that_wait_for_pieces_take_no_room() {
         }));
     }
     let all = waiting.acquire_many(u32::try_from(UPLOADS).unwrap());
-    drop(timeout(Duration::from_secs(60), all).await.expect("none waits for room").unwrap());
+    drop(timeout(Duration::from_secs(60), all).await.expect("no upload may wait for the memory budget").unwrap());
     world.put("/ada/other", &noise(2 * MIB, 5)).await;
     uploads.iter().for_each(tokio::task::JoinHandle::abort);
 }
 
-/// Goal: readers that wait for somebody else take no room from other reads of the session, and give the same bytes in
-/// the end. Method: more of them than a session has room for slots, each paused behind its first piece.
+/// Opens more readers than the session's memory budget has slots, each paused after its first piece. All must return
+/// the right bytes.
 #[tokio::test]
 async fn readers_that_pause_take_no_room() {
     let world = World::new().await;
@@ -861,7 +859,7 @@ async fn readers_that_pause_take_no_room() {
         let opened =
             world.session.open_range(&path("/ada/file"), None, from as u64, u64::MAX).await;
         let mut reader = opened.unwrap();
-        let first = timeout(Duration::from_secs(60), reader.next()).await.expect("there is room");
+        let first = timeout(Duration::from_secs(60), reader.next()).await.expect("the memory budget must be available");
         let bytes = first.unwrap().unwrap().to_vec();
         reader.pause();
         readers.push((reader, bytes));
@@ -915,9 +913,8 @@ async fn pages_go_on_from_their_token_and_from_no_other() {
     assert!(matches!(listing, Err(ClientError::WrongPageToken)), "{listing:?}");
 }
 
-/// Goal: of calls that meet a new storage node at once, none takes its receipts for forged because another one
-/// has asked for the descriptor first. Method: a session learns of a later descriptor while a call goes by
-/// the one before.
+/// If a concurrent call has already fetched a newer descriptor, a call that used the old one must see it. Otherwise it
+/// would reject a new node's receipts as forged.
 #[tokio::test]
 async fn a_descriptor_that_another_call_has_learnt_of_counts() {
     let world = World::new().await;

@@ -1,8 +1,8 @@
-//! How the engine reaches a cluster: everything can go through a gateway, and chunks also straight to the
-//! storage nodes, behind the same trait.
+//! The client's connection to a cluster. All calls can go through a gateway, and chunk calls also directly to the
+//! storage nodes, behind one trait.
 //!
-//! A transport carries messages and knows nothing about them. It bounds every call in time and repeats
-//! those whose failure may pass; it may do so because every call of the sealed API can be repeated.
+//! A transport does not interpret messages. It applies a timeout to every call and retries transient failures, which is
+//! safe because every call of the encrypted API is idempotent.
 
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime};
@@ -34,7 +34,7 @@ pub use peers::{PeerEvents, PeersTransport};
 pub use repeat::Repeats;
 pub use unreached::{way_out, when_waiting};
 
-/// What a call comes to.
+/// The future of an RPC result.
 pub type Answer<'a, T> = BoxFuture<'a, Result<T, Status>>;
 
 /// Declares a trait method that forwards to `self.delegate()`. Without one, it answers as a release that lacks the RPC.
@@ -53,7 +53,7 @@ macro_rules! declare_rpc {
     };
 }
 
-/// The sealed API of a cluster.
+/// The end-to-end encrypted API of a cluster.
 pub trait Transport: Send + Sync + 'static {
     unary_rpcs!([directory, login, cluster, admin, audit, peers], declare_rpc);
 
@@ -61,7 +61,7 @@ pub trait Transport: Send + Sync + 'static {
     fn delegate(&self) -> Option<&dyn Transport> {
         None
     }
-    /// Makes a call whose answer a member signs. A transport without it stands for a cluster that does not sign.
+    /// Makes a call with a signed answer. The default behaves like a cluster that does not sign.
     fn ask<'a>(
         &'a self,
         _: Option<&'a Credentials>,
@@ -70,9 +70,9 @@ pub trait Transport: Send + Sync + 'static {
     ) -> Answer<'a, pb::AskResponse> {
         unimplemented()
     }
-    /// Has the next calls use a new connection, to another gateway if there is one.
+    /// Makes subsequent calls use a new connection, to another gateway if there is one.
     fn change_gateway(&self) {}
-    /// Stores chunks; `ids` are theirs, in the same order.
+    /// Stores chunks. `ids` are their IDs, in the same order.
     fn put_chunks<'a>(
         &'a self,
         session: &'a Credentials,
@@ -85,97 +85,96 @@ pub trait Transport: Send + Sync + 'static {
         session: &'a Credentials,
         request: pb::GetChunksRequest,
     ) -> Answer<'a, pb::GetChunksResponse>;
-    /// Extends the promise for chunks.
+    /// Renews the storage receipts of chunks.
     fn renew_receipts<'a>(
         &'a self,
         session: &'a Credentials,
         request: pb::RenewReceiptsRequest,
     ) -> Answer<'a, pb::RenewReceiptsResponse>;
-    /// Something that came as a chunk is not the chunk: from now on that is to be found out where another
-    /// holder can be asked.
+    /// Signals that a corrupt chunk was received. From then on the transport verifies chunks itself, so that it can try
+    /// another replica.
     fn doubt(&self) {}
     /// This machine's clock, in Unix milliseconds. A simulated cluster supplies its own.
     fn local_ms(&self) -> u64 {
         crate::types::clock::own_ms()
     }
-    /// Waits, not for long, for copies that are still on their way behind the caller's back.
+    /// Waits briefly for replica writes that continue in the background.
     fn settle(&self) -> BoxFuture<'_, ()> {
         Box::pin(std::future::ready(()))
     }
-    /// Looks which storage nodes are within reach; none where chunks go through a gateway only, or where it is
-    /// not known.
+    /// Probes which storage nodes are reachable. Returns `None` if that is unknown, or if chunks use only the gateway.
     fn reach(&self) -> BoxFuture<'_, Option<Reach>> {
         Box::pin(std::future::ready(None))
     }
-    /// By which ways chunks went so far.
+    /// Chunk traffic so far, by route.
     fn ways(&self) -> Ways {
         Ways::default()
     }
-    /// The calls about people's machines.
+    /// The peer RPCs, if this transport supports them.
     fn peers(&self) -> Option<&dyn PeersTransport> {
         None
     }
-    /// Whether chunks may come from people's machines.
+    /// Whether chunks may be downloaded from peers.
     fn takes_from_peers(&self) -> bool {
         false
     }
 }
 
-/// Whether an `Ask` is a check at one member. It is not repeated: the next round does that.
+/// Whether an `Ask` is a cross-check at one member. It is not retried, because the next round repeats it.
 pub fn is_single_attempt(method: Method, request: &pb::AskRequest) -> bool {
     method == Method::Check && request.member.is_some()
 }
 
-/// A simulated cluster answers as a release without the call does.
+/// Fails as a server that lacks the RPC does.
 fn unimplemented<'a, T: Send + 'a>() -> Answer<'a, T> {
     Box::pin(std::future::ready(Err(Status::unimplemented(""))))
 }
 
-/// Which storage nodes are within reach of this machine.
+/// How many storage nodes are reachable from this machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reach {
-    /// Nodes that take calls of clients.
+    /// Nodes that accept client connections.
     pub open: usize,
-    /// Those of them that were reached, and proved to be who they are.
+    /// Those among them that were reached and authenticated.
     pub reached: usize,
 }
 
-/// What went which way.
+/// Chunk traffic by route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ways {
-    /// Straight to the storage nodes.
+    /// Directly to or from the storage nodes.
     pub direct: Traffic,
     /// Through a gateway.
     pub gateway: Traffic,
-    /// Calls among the latter that had been tried at the storage nodes before.
+    /// Gateway calls that were fallbacks after a failed direct attempt.
     pub fallen_back: u64,
-    /// From people's machines.
+    /// Downloaded from peers.
     pub peers: Traffic,
 }
 
-/// Calls, and bytes of chunks in them.
+/// Call and byte counters of one route.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
-    /// Calls that were answered.
+    /// Successful calls.
     pub calls: u64,
-    /// Bytes of chunks that were stored or read; a chunk counts once, whatever its copies.
+    /// Chunk bytes stored or read. Each chunk counts once, regardless of its replicas.
     pub bytes: u64,
 }
 
-/// A proof is made anew when it is this old: well before its 60 seconds are over.
+/// A cached proof is replaced at this age, well before it expires after 60 seconds.
 const PROOF_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// What a session proves itself with: its key, and the certificate that vouches for it.
+/// A session's signing key and certificate, from which it creates proofs for authentication.
 pub struct Credentials {
     cluster: ClusterId,
     certificate: CertificateHash,
     key: SessionKey,
-    /// By whom they are for.
+    /// Cached proofs with their creation time, by audience.
     latest: Mutex<HashMap<ClusterId, (SystemTime, Vec<u8>)>>,
 }
 
 impl Credentials {
-    /// The credentials of a session.
+    /// Creates credentials with an empty proof cache.
     pub fn new(cluster: ClusterId, certificate: CertificateHash, key: SessionKey) -> Self {
         Self { cluster, certificate, key, latest: Mutex::default() }
     }
@@ -185,10 +184,11 @@ impl Credentials {
         self.proof_for(self.cluster)
     }
 
-    /// The same for one peer, which can show it to nobody else: its id stands in the place of the cluster's.
+    /// A proof for one peer. Its ID replaces the cluster ID as the audience, so the peer cannot replay the proof
+    /// elsewhere.
     pub fn proof_for(&self, audience: ClusterId) -> Vec<u8> {
         let mut latest = self.latest.lock();
-        // The monotonic clock stands still during a suspend.
+        // Uses the wall clock, because the monotonic clock stops during a suspend.
         latest.retain(|_, (made, _)| made.elapsed().is_ok_and(|age| age < PROOF_AGE_MAX));
         if let Some((_, proof)) = latest.get(&audience) {
             return proof.clone();
@@ -205,17 +205,15 @@ impl Credentials {
         proof
     }
 
-    /// The session's certificate.
+    /// The hash of the session certificate.
     pub fn certificate(&self) -> CertificateHash {
         self.certificate
     }
 
-    /// Takes the session's key out.
     pub(crate) fn into_key(self) -> SessionKey {
         self.key
     }
 
-    /// The session's key.
     pub(crate) fn key(&self) -> &SessionKey {
         &self.key
     }

@@ -1,4 +1,4 @@
-//! Operations on a directory and everything below it.
+//! Recursive operations on directory trees: upload, download, sync, restore, check and verify.
 
 pub(crate) mod check;
 mod compare;

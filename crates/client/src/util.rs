@@ -1,4 +1,4 @@
-//! Mechanisms that know nothing about files: batching, clocks, retries and rate limits.
+//! Generic utilities: request batching, conflict retries and rate limits.
 
 pub(crate) mod batch;
 pub(crate) mod conflict;

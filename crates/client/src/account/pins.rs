@@ -1,4 +1,4 @@
-//! Whom the user has met on one machine is known on all: the keyring takes it along.
+//! Stores pinned user identities in the keyring, so that they reach all of the user's machines.
 
 use std::collections::BTreeSet;
 
@@ -14,11 +14,11 @@ use crate::metadata::known_keys::People;
 use crate::types::error::ClientError;
 
 impl Engine {
-    /// Writes into the keyring whom the user has met on this machine since the last login, and that the cluster signs its
-    /// answers. Where that fails, the next login does it.
+    /// Adds the identities pinned on this machine since the last login, and the signed-answers mark, to the keyring. On
+    /// failure, the next login retries.
     pub(super) async fn keep_pins(&self, name: &UserName, account: &mut Account) {
         if let Err(error) = self.write_pins(name, account).await {
-            tracing::debug!(%error, "the keyring does not know yet whom the user has met");
+            tracing::debug!(%error, "cannot store pinned identities in the keyring");
         }
     }
 
@@ -52,7 +52,7 @@ impl Engine {
     }
 }
 
-/// Everybody the user knows, by name. Where the keyring has no room for all, those that are in it stay.
+/// Returns the pins to store, sorted by name. If they exceed `PINS_MAX`, those already in the keyring have priority.
 fn joined(kept: &[Pin], mut pins: Vec<Pin>, own: &UserName) -> Vec<Pin> {
     let kept: BTreeSet<&UserName> = kept.iter().map(|pin| &pin.name).collect();
     pins.retain(|pin| pin.name != *own);
@@ -86,7 +86,7 @@ mod tests {
         }
     }
 
-    /// Goal: a key that was met on one machine is known on another one, and a login without news changes nothing.
+    /// A local pin reaches the keyring, and a login without new pins submits nothing.
     #[tokio::test]
     async fn the_keyring_takes_pins_along() {
         let cluster = FakeCluster::start();
@@ -105,8 +105,7 @@ mod tests {
         assert_eq!(cluster.calls("submit"), calls);
     }
 
-    /// Goal: a new key that the user has accepted stays accepted, and reaches the keyring however full that is. Method: the keyring
-    /// still has another key for the name, and as many others as fit.
+    /// An accepted key replaces the old pin for that name, even if the keyring is full.
     #[tokio::test]
     async fn an_accepted_key_replaces_the_one_in_the_keyring() {
         let cluster = FakeCluster::start();

@@ -1,4 +1,4 @@
-//! New keys for a user whose old ones somebody else may have, after a laptop or a password was stolen.
+//! Rotation of a user's keys after a suspected compromise, such as a stolen laptop or password.
 
 use coffer_crypto::hpke::{HpkeSecret, VaultKeyContext, open_vault_key, seal_vault_key};
 use coffer_crypto::keyring::{
@@ -20,14 +20,14 @@ use crate::session::state::SessionState;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// New keys of a user, with the home under a new root key.
+/// A user's new keys, and the change that rotates the home's root key.
 pub(crate) struct NewKeys {
     pub(crate) keyring: Keyring,
     vault: Change<InodeId, VaultLeaf>,
 }
 
 impl NewKeys {
-    /// Those of a user with this session, in the place of the keys in `old`.
+    /// Generates replacements for the keys in `old`.
     pub(crate) fn generate(state: &SessionState, old: &Keyring) -> Result<Self, ClientError> {
         let (cluster, principal) = (state.cluster(), state.principal);
         let (home, vault) = (state.home, &state.vault);
@@ -54,7 +54,7 @@ impl NewKeys {
         Ok(Self { keyring, vault })
     }
 
-    /// The record of the user with them, and the op that sets it.
+    /// Builds the user record with the new keys, and the op that stores it.
     pub(crate) fn record(
         self,
         state: &SessionState,
@@ -82,8 +82,8 @@ impl NewKeys {
 }
 
 impl Engine {
-    /// Gives a user another password, another identity and other keys, all at once, and ends all sessions. What was shared stays
-    /// shared: a chain of signatures leads others to the new keys. The recovery code is another one too, and to be shown once.
+    /// Atomically replaces a user's password, identity and keys, and revokes all sessions. Shares keep working, because
+    /// a signature chain leads other users to the new keys. Returns a new recovery code, to be shown once.
     #[boxed]
     pub async fn renew_user(
         &self,
@@ -98,7 +98,7 @@ impl Engine {
             return Err(ClientError::Invalid { what });
         }
         let (login_record, export_key, _) = self.new_login(name, new).await?;
-        // Only to ask for the home's record; it ends with all the others.
+        // A temporary session, only to fetch the home's access record. The rotation revokes it with the others.
         let session = SessionKey::generate();
         let certificate = self.open_session((name, &user.leaf), &opened, &session, &clock).await?;
         let UserLeaf { principal, home, identity, .. } = user.leaf;

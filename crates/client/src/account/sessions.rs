@@ -1,7 +1,7 @@
-//! The open sessions of a user, on all machines.
+//! Lists and revokes a user's open sessions on all machines.
 //!
-//! Which ones there are is known from the audit log, by the word of servers; whether one is open, and that the user has opened
-//! it, is proven.
+//! Session IDs come from the audit log, which is unverified. That a session is open and belongs to the user is
+//! verified.
 
 use coffer_model::audit::EventQuery;
 use coffer_model::hash::Hash;
@@ -16,27 +16,26 @@ use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// What begins and ends sessions in the audit log.
+/// Audit actions that open or end sessions.
 const ACTIONS: [&str; 3] = ["open_session", "end_sessions", "renew_user"];
-/// The latest sessions that are looked at; more logins in 12 hours are those of programs.
+/// Only this many of the latest sessions are checked. Only scripts log in more often in 12 hours.
 const SESSIONS_MAX: usize = 1000;
-/// By how much clocks of members may differ.
+/// Allowed clock skew between members.
 const CLOCKS_MS: u64 = 60 * 60 * 1000;
 
-/// A session that is open.
+/// An open session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionInfo {
-    /// What names it.
     pub id: CertificateHash,
-    /// When it began, ms since the Unix epoch.
+    /// Start time, in ms since the Unix epoch.
     pub began_ms: u64,
-    /// When it ends by itself.
+    /// Expiry time, in ms since the Unix epoch.
     pub expires_ms: u64,
-    /// Whether it is the one that asks.
+    /// Whether this is the caller's own session.
     pub is_this: bool,
     /// The address that it was opened from.
     pub from: Option<String>,
-    /// What opened it.
+    /// The user agent that opened it.
     pub program: Option<String>,
     certificate: SignedCertificate,
 }
@@ -47,7 +46,7 @@ fn hash_of(text: &str) -> Option<Hash> {
     Some(Hash::from_bytes(hash))
 }
 
-/// Where a session was opened, by the word of a server.
+/// Where a session was opened, as reported by a server (unverified).
 #[derive(Default)]
 struct Opened {
     from: Option<String>,
@@ -91,7 +90,7 @@ impl Session {
         Ok(open)
     }
 
-    /// Ends a session, so that its key counts no more.
+    /// Revokes a session, which invalidates its key.
     #[boxed]
     pub async fn end_session(&self, session: &SessionInfo) -> Result<(), ClientError> {
         self.close_session(session.certificate.clone()).await
@@ -112,7 +111,8 @@ impl Session {
         self.save_marks().await
     }
 
-    /// Sessions that may still be open: those that began within the time that one lasts, and after the last end of all.
+    /// Sessions that may still be open: those opened within the maximum session lifetime and after the last revocation
+    /// of all sessions.
     async fn opened_lately(&self) -> Result<Vec<(CertificateHash, Opened)>, ClientError> {
         let query = EventQuery {
             since_ms: own_ms().saturating_sub(SESSION_MS_MAX + CLOCKS_MS),
@@ -130,7 +130,7 @@ impl Session {
                 opened.clear();
                 continue;
             }
-            // Members of an earlier release do not say which one was opened.
+            // Members of an earlier release do not log the session ID.
             let Some(id) = event.text("session").and_then(hash_of) else { continue };
             let text = |field| event.text(field).map(str::to_owned);
             let place = Opened { from: text("from"), program: text("user_agent") };
@@ -144,8 +144,7 @@ impl Session {
         Ok(opened)
     }
 
-    /// Ends the session in the log, so that its key counts no more. The caller wipes the session file,
-    /// whatever this comes to.
+    /// Closes this session in the log, which invalidates its key. The caller wipes the session file even if this fails.
     #[boxed]
     pub async fn close(&self) -> Result<(), ClientError> {
         self.close_session(self.connection().login().certificate.clone()).await

@@ -1,5 +1,5 @@
-//! Signed answers outside a session: changes that a user's identity signs, checkpoints, and the mark in the keyring that makes
-//! a new machine insist on signatures.
+//! Signed answers outside a session: identity-signed changes, checkpoints, and the keyring mark that makes a new
+//! machine require signatures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Engine {
         self.members(None)?.checkpoint(since).await
     }
 
-    /// The members for one operation. An engine may serve many users, so it remembers no log.
+    /// Creates a member client for one operation. An engine may serve many users, so it keeps no log state.
     pub(crate) fn members(&self, name: Option<&UserName>) -> Result<Members, ClientError> {
         let user_dir = name.and_then(|name| self.state_dir.of_user(&self.pinned.cluster, name));
         Members::new(
@@ -49,7 +49,7 @@ impl Engine {
         )
     }
 
-    /// The mark for a new keyring, if the cluster signs.
+    /// The signed-answers mark for a new keyring, if the cluster signs its answers.
     pub(super) async fn signed_answers_mark(
         &self,
         name: &UserName,
@@ -60,7 +60,8 @@ impl Engine {
         Ok(self.pin.is_required().then(KeyringWrap::signed_answers_mark))
     }
 
-    /// Call this only for a keyring that the user's password or recovery code has opened.
+    /// Requires signed answers if the keyring has the mark. Call this only for a keyring that the user's password or
+    /// recovery code has unlocked.
     pub(super) fn heed_mark(&self, keyring: &SealedKeyring) {
         if keyring.requires_signed_answers() {
             self.pin.require();
@@ -77,7 +78,7 @@ impl Engine {
     ) -> Result<OpOutcome, ClientError> {
         let members = self.members(Some(name))?;
         if need == Some(Need::Confirmation) {
-            // Nothing is changed while it could not be confirmed afterwards.
+            // Fail before writing if the write could not be confirmed afterwards.
             let _guard = members.guard();
             members.probe().await?;
             members.confirm(None, Need::Confirmation).await?;

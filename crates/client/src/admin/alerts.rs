@@ -1,4 +1,4 @@
-//! Findings of attack detection, and decoy files. Findings are the word of the metadata leader: nothing verifies them.
+//! Attack detection findings and decoy files. Findings come from the metadata leader and are not verified.
 
 use coffer_model::audit::{AlertAction, AlertRequest, EVENT_QUERY_MS_MAX};
 use coffer_model::id::InodeId;
@@ -86,7 +86,7 @@ impl Administration {
         self.transport.list_findings(None, request).await.map_err(rejected)
     }
 
-    /// Marks a finding, and further ones like it, as expected until a time; 0 ends that.
+    /// Marks a finding, and similar later ones, as expected until `until_ms`. Zero clears the mark.
     #[boxed]
     pub async fn expect_finding(
         &self,

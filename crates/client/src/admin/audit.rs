@@ -1,7 +1,8 @@
-//! Reading the cluster's audit log: every member has the lines of the time for which it led, and all are asked.
+//! Reads the audit log. Each member stores the events from its time as leader, so all members are queried and their
+//! events merged.
 //!
-//! What a line says is by the word of servers. What the log of ops says of a path ([`crate::history::versions`]) is signed by whoever did
-//! it; [`seals`] tells whether lines were changed or taken out since they were written.
+//! Events are unverified server reports, unlike a path's history ([`crate::history::versions`]), which its authors
+//! sign. [`seals`] detects events that were modified or removed after they were written.
 
 pub(crate) mod names;
 mod seals;
@@ -24,31 +25,31 @@ use crate::types::clock::own_ms;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Lines of one page.
+/// Events per page.
 const PAGE_SIZE: u32 = 1000;
-/// Lines that are remembered, to tell one that two members have.
+/// Number of recent events remembered, to drop those that two members both store.
 const REMEMBERED: usize = 10_000;
 
-/// One line of the log.
+/// One line of the audit log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AuditEvent {
-    /// The line as it was given.
+    /// The raw JSON line.
     pub line: String,
-    /// The same, parsed.
+    /// The parsed line.
     pub fields: Value,
-    /// The names of the users and groups in it, by ID and by the word of a server.
+    /// Names of the users and groups that the event mentions, by ID (unverified).
     pub names: BTreeMap<String, String>,
-    /// The member that has it.
+    /// The member that stores the event.
     pub member: String,
 }
 
 impl AuditEvent {
-    /// When it was written, ms since the Unix epoch.
+    /// The event's time, in ms since the Unix epoch.
     pub fn time_ms(&self) -> u64 {
         self.fields["time_ms"].as_u64().unwrap_or(0)
     }
 
-    /// A field that is a text.
+    /// The value of a string field.
     pub fn text(&self, field: &str) -> Option<&str> {
         self.fields[field].as_str()
     }
@@ -75,7 +76,7 @@ impl AuditEvent {
         list(&self.fields["granted"]).filter_map(grant).collect()
     }
 
-    /// The files and directories that it is about.
+    /// The files and directories that the event refers to.
     pub fn inodes(&self) -> impl Iterator<Item = InodeId> {
         list(&self.fields["ids"]).filter_map(|id| id.as_str()?.parse().ok())
     }
@@ -111,13 +112,12 @@ fn list(value: &Value) -> impl Iterator<Item = &Value> {
     value.as_array().into_iter().flatten()
 }
 
-/// Who asks.
 enum Asks<'a> {
     User(&'a Connection),
     Administrator(ClusterId, &'a (dyn Signer + Sync)),
 }
 
-/// The lines of one member, page by page.
+/// A paging cursor over one member's events.
 struct Pages {
     member: String,
     token: String,
@@ -125,7 +125,7 @@ struct Pages {
     is_over: bool,
     /// The token with which `events` was fetched.
     fetched_with: String,
-    /// The digest of the last line that was taken from that page; empty if none was.
+    /// The digest of the last event consumed from that page, or empty if none was.
     taken: String,
 }
 
@@ -137,22 +137,22 @@ impl Pages {
     }
 }
 
-/// Lines of all members, the oldest first.
+/// The merged events of all members, oldest first.
 pub struct AuditEvents<'a> {
     transport: &'a dyn Transport,
     asks: Asks<'a>,
     query: EventQuery,
     members: Vec<Pages>,
     silent: BTreeMap<String, String>,
-    /// Whether a line is given again that two members have.
+    /// Whether to return duplicates of events that two members both store.
     gives_all: bool,
     remembered: VecDeque<String>,
     known: BTreeSet<String>,
 }
 
 impl Session {
-    /// Lines of the audit log that the user may see: their own, those about their name, and something of what others did in their
-    /// home.
+    /// The audit events that the user may see: their own, those about their name, and a reduced view of others' actions
+    /// in their home.
     #[boxed]
     pub async fn audit_events(&self, query: EventQuery) -> Result<AuditEvents<'_>, ClientError> {
         let connection = self.connection();
@@ -161,7 +161,7 @@ impl Session {
 }
 
 impl Administration {
-    /// All lines of the audit log that are asked for. Users see that somebody looked at theirs.
+    /// All audit events that match `query`. Users can see that their events were read.
     #[boxed]
     pub async fn audit_events<'a>(
         &'a self,
@@ -189,7 +189,7 @@ impl<'a> AuditEvents<'a> {
             if !query.member.is_empty() && query.member != member.id {
                 continue;
             }
-            // A call to it would be waited for in vain.
+            // Do not wait for a call that would time out.
             if !member.reachable {
                 silent.insert(member.id.clone(), "unreachable".to_owned());
             }
@@ -206,23 +206,23 @@ impl<'a> AuditEvents<'a> {
         Ok(Self { transport, asks, members, query, silent, gives_all, remembered, known })
     }
 
-    /// As they lie there, for a [`LogCheck`].
+    /// Returns events as stored, including duplicates, for a [`LogCheck`].
     #[must_use]
     pub fn as_stored(self) -> Self {
         Self { gives_all: true, ..self }
     }
 
-    /// The members.
     pub fn members(&self) -> Vec<String> {
         self.members.iter().map(|pages| pages.member.clone()).collect()
     }
 
-    /// The members that did not answer, each with why: their lines are missing.
+    /// The members that did not respond, each with the error. Their events are missing.
     pub const fn silent(&self) -> &BTreeMap<String, String> {
         &self.silent
     }
 
-    /// A token with which another reader of the same query continues after the lines returned so far; none at the end.
+    /// A token with which another reader of the same query can resume after the events returned so far. `None` at the
+    /// end.
     pub fn position(&self) -> Option<String> {
         let places = self.members.iter().filter_map(|pages| match pages.events.is_empty() {
             true if pages.is_over => None,
@@ -251,7 +251,6 @@ impl<'a> AuditEvents<'a> {
         Ok(())
     }
 
-    /// The next line; none where there are no more.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<AuditEvent>, ClientError> {
         loop {
@@ -265,7 +264,7 @@ impl<'a> AuditEvents<'a> {
             let Some(event) = first.and_then(Pages::take) else {
                 return Ok(None);
             };
-            // Where the leader changed, two members may have been sent one line.
+            // After a leader change, two members may store the same event.
             let instance = event.text("instance").unwrap_or_default();
             let number = event.text("seq").filter(|_| !self.gives_all);
             let Some(number) = number else { return Ok(Some(event)) };
@@ -312,7 +311,7 @@ impl<'a> AuditEvents<'a> {
             Ok(answer) => {
                 pages.is_over = answer.next_page_token.is_empty();
                 pages.fetched_with = std::mem::replace(&mut pages.token, answer.next_page_token);
-                // A line that is none says nothing.
+                // Skip lines that cannot be parsed.
                 let lines = answer.events.into_iter();
                 pages.events = lines
                     .filter_map(|it| AuditEvent::parse(it, &answer.names, &answer.member))
@@ -325,7 +324,7 @@ impl<'a> AuditEvents<'a> {
                     pages.taken.clear();
                 }
             }
-            // The others have the lines of other times.
+            // Continue with the other members' events.
             Err(error) if error.is_temporary() => {
                 self.silent.insert(pages.member.clone(), error.to_string());
                 pages.is_over = true;

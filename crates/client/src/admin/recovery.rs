@@ -1,4 +1,5 @@
-//! After a recovery: which of this machine's changes are lost. Before one: the descriptors that a restored member lacks.
+//! Cluster recovery: reports which of this machine's changes were lost, and supplies the descriptors that a restored
+//! member lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,12 +19,12 @@ use crate::transport::pinning::known_clusters;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// The latest recovery, and what this machine has lost in any.
+/// The latest recovery, and this machine's changes that were lost in any recovery.
 #[derive(Clone, Debug)]
 pub struct Losses {
     /// The number of the recovery's descriptor.
     pub timeline: u64,
-    /// What that descriptor says.
+    /// The recovery that the descriptor records.
     pub recovery: Recovery,
     /// The lost changes, oldest first.
     pub changes: Vec<LostChange>,
@@ -31,7 +32,7 @@ pub struct Losses {
     pub is_complete: bool,
 }
 
-/// A change that the cluster acknowledged and does not have any more.
+/// A change that the cluster acknowledged and then lost.
 #[derive(Clone, Debug)]
 pub struct LostChange {
     /// The action, as in the audit log.
@@ -40,14 +41,14 @@ pub struct LostChange {
     pub inode: InodeId,
     /// Its path in the restored state, or the one that a lost change gave it.
     pub path: Option<String>,
-    /// The directory in which this change gave it a name.
+    /// The directory into which this change linked the inode.
     pub directory: Option<String>,
-    /// That name. A mount does not record it.
+    /// The entry's name. A mount does not record it.
     pub name: Option<String>,
 }
 
 impl Session {
-    /// From now on, changes are recorded by inode ID only.
+    /// Makes the change log record inode IDs only, without names.
     pub fn record_no_names(&self) {
         self.connection().members.changes.iter().for_each(ChangeLog::omit_names);
     }
@@ -57,7 +58,7 @@ impl Session {
         self.connection().descriptors().recoveries().pop()
     }
 
-    /// What this machine has lost; none if the cluster was never recovered.
+    /// This machine's lost changes, or `None` if the cluster was never recovered.
     #[boxed]
     pub async fn losses(&self) -> Result<Option<Losses>, ClientError> {
         let connection = self.connection();

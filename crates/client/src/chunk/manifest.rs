@@ -1,5 +1,5 @@
-//! The manifest of a version that is being written: it knows the pages that the next changed slots
-//! touch, and forgets the others. Content written front to back needs only the right edge of the tree.
+//! The manifest of a version being written. It keeps only the pages that the next slot changes touch: a sequential
+//! write needs only the right edge of the tree.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use coffer_model::manifest::{ManifestError, Page, Root, Slot, change};
 
 use crate::types::error::ClientError;
 
-/// A manifest with the pages it takes to change it.
+/// A manifest root, with the pages needed to update it.
 #[derive(Default, Clone)]
 pub(crate) struct Manifest {
     pub(crate) root: Root,
@@ -18,12 +18,12 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
-    /// The manifest of a version, with the pages an answer carried.
+    /// Builds a version's manifest from the pages in a response.
     pub(crate) fn of_version(root: Root, slots: u64, pages: &[Bytes]) -> Self {
         Self { root, slots, pages: by_hash(pages) }
     }
 
-    /// Puts changed slots in (strictly ascending); afterwards there are `slots` slots.
+    /// Applies slot changes, which must be strictly ascending, and resizes the manifest to `slots`.
     pub(crate) fn change(
         &mut self,
         slots: u64,
@@ -37,7 +37,7 @@ impl Manifest {
         Ok(())
     }
 
-    /// Forgets all pages but those at the right edge: only slots at the end follow.
+    /// Drops all pages except the right edge. Only appends may follow.
     pub(crate) fn keep_right_edge(&mut self) -> Result<(), ClientError> {
         let mut edge = BTreeMap::new();
         let mut at = self.root;
@@ -59,7 +59,7 @@ pub(crate) fn by_hash(pages: &[Bytes]) -> BTreeMap<Hash, Vec<u8>> {
     pages.iter().map(|page| (Page::hash(page), page.to_vec())).collect()
 }
 
-/// A page that is not what the root commits to came from a server.
+/// Converts a manifest error. A page that does not match the root counts as tampering by a server.
 pub(crate) fn bad_page(error: ManifestError) -> ClientError {
     match error {
         ManifestError::Changes | ManifestError::TooLong => {

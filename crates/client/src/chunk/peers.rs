@@ -1,7 +1,7 @@
-//! Chunks from people's machines instead of the servers, where some are near that have them. All they give is checked by its id,
-//! and what they do not give comes from the servers: a machine that lies, stalls or leaves costs time, and no byte is wrong.
+//! Downloads chunks from nearby peers instead of the servers. Every chunk is verified against its ID, and the servers
+//! supply whatever peers do not, so a malicious, stalled or departed peer costs time but cannot corrupt data.
 //!
-//! This file keeps the connections to such machines. [`file`] chooses which of them is asked for a chunk.
+//! This module manages peer connections. [`file`] picks the peer for each chunk.
 
 mod division;
 mod file;
@@ -37,28 +37,26 @@ use crate::local::cache::ChunkCache;
 use crate::metadata::connection::Connection;
 use crate::transport::{Traffic, own_network};
 
-/// How long connecting to a machine may take.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long one chunk may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a call pauses that a machine has refused for its upload limit.
+/// Backoff after a peer rejects a call because of its upload limit.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
-/// Calls to one machine under way.
+/// Maximum calls in flight to one peer.
 const CALLS_PER_PEER: usize = 4;
-/// A machine that could not be reached is left alone for so long.
+/// How long an unreachable peer is skipped.
 const AVOIDED_FOR: Duration = Duration::from_secs(30);
-/// Connections that are tried within a minute. Whoever names addresses cannot send many clients to many places.
+/// Rate limit on connection attempts, so that a malicious source list cannot use clients to scan or flood hosts.
 const ATTEMPTS_PER_MINUTE: u32 = 256;
-/// Ports below are those of other services.
+/// Lower ports belong to other services.
 const PORT_MIN: u16 = 1024;
 
-/// What a session knows of other machines.
+/// A session's peer connections and traffic counters.
 pub(crate) struct Sources {
     connection: Arc<Connection>,
-    /// Where this machine keeps chunks for others; none where nothing is written.
+    /// The directory of chunks served to peers. `None` if the session writes no local state.
     cache: Option<PathBuf>,
     links: Mutex<HashMap<PeerId, Link>>,
-    /// Gave something else than was asked for.
+    /// Peers that returned a corrupt chunk.
     liars: Mutex<HashSet<PeerId>>,
     attempts: Mutex<(Option<Instant>, u32)>,
     calls: AtomicU64,
@@ -68,24 +66,24 @@ pub(crate) struct Sources {
 #[derive(Clone)]
 enum Link {
     Open(Peer),
-    /// Could not be reached then.
+    /// When the connection failed.
     Failed(Instant),
 }
 
-/// A machine that was reached, and showed the certificate that it has to.
+/// A connected peer that presented the expected certificate.
 #[derive(Clone)]
 struct Peer {
     channel: Channel,
     calls: Arc<Semaphore>,
 }
 
-/// What a machine came to when it was asked for a chunk.
+/// The outcome of requesting a chunk from a peer.
 enum Given {
     Bytes(Bytes),
     NotYet,
-    /// It has enough calls under way.
+    /// The peer is at its concurrency or upload limit.
     Busy,
-    /// It serves nobody until the metadata members answer it again.
+    /// The peer has stopped serving until it can reach the metadata members again.
     Paused,
     Failed,
 }
@@ -103,17 +101,17 @@ impl Sources {
         }
     }
 
-    /// The folder of chunks for others; none where nothing is written.
+    /// The directory of chunks served to peers. `None` if the session writes no local state.
     pub(crate) fn cache_dir(&self) -> Option<PathBuf> {
         self.cache.clone()
     }
 
-    /// Where chunks are put for others; none where no peer runs for this user.
+    /// The cache of chunks served to peers. `None` if no peer process runs for this user.
     pub(crate) fn cache(&self) -> Option<Arc<ChunkCache>> {
         ChunkCache::if_served(self.cache.clone()?).map(Arc::new)
     }
 
-    /// What came from other machines so far.
+    /// Total traffic received from peers.
     pub(crate) fn traffic(&self) -> Traffic {
         Traffic {
             calls: self.calls.load(Ordering::Relaxed),
@@ -121,7 +119,8 @@ impl Sources {
         }
     }
 
-    /// Asks a machine for a chunk, if the calls before this one leave room within `patience`. What it gives is not checked yet.
+    /// Requests a chunk from a peer, waiting up to `queue_timeout` for a call permit. The returned bytes are
+    /// unverified.
     async fn get(
         &self,
         (id, peer): &(PeerId, Peer),
@@ -132,7 +131,7 @@ impl Sources {
         let Ok(Ok(_call)) = timeout(patience, peer.calls.acquire()).await else {
             return Given::Busy;
         };
-        // It may have failed while others were waited for.
+        // The connection may have failed while this call waited for its permit.
         if !matches!(self.links.lock().get(id), Some(Link::Open(_))) {
             return Given::Failed;
         }
@@ -151,7 +150,7 @@ impl Sources {
                 sleep(OVERLOAD_PAUSE).await;
                 return Given::Busy;
             }
-            // A connection that has broken gives no reason.
+            // A broken connection is `Unavailable` too, but carries no reason code.
             Ok(Err(error)) if error.code() == Code::Unavailable && reason_of(&error).is_some() => {
                 return Given::Paused;
             }
@@ -160,7 +159,7 @@ impl Sources {
                     self.avoid(*id);
                 }
                 let error = error.message();
-                tracing::debug!(peer = %id, error, "a peer does not give a chunk");
+                tracing::debug!(peer = %id, error, "cannot fetch chunk from peer");
                 return Given::Failed;
             }
             Err(_) => {
@@ -179,12 +178,12 @@ impl Sources {
         }
     }
 
-    /// Leaves a machine alone for a while.
+    /// Skips a peer for `FAILED_PEER_BACKOFF`.
     fn avoid(&self, id: PeerId) {
         self.links.lock().insert(id, Link::Failed(Instant::now()));
     }
 
-    /// The machine with this certificate, if it can be reached.
+    /// Connects to the peer with this certificate, or reuses its connection. `None` if it is unreachable.
     async fn reach(&self, id: PeerId, source: &pb::Source) -> Option<Peer> {
         match self.links.lock().get(&id) {
             Some(Link::Open(peer)) => return Some(peer.clone()),
@@ -218,7 +217,7 @@ impl Sources {
         peer
     }
 
-    /// Whether one more connection may be tried now.
+    /// Counts a connection attempt, and returns whether it is within the rate limit.
     fn may_try(&self) -> bool {
         let mut attempts = self.attempts.lock();
         if attempts.0.is_none_or(|began| began.elapsed() > Duration::from_secs(60)) {
@@ -229,8 +228,8 @@ impl Sources {
     }
 }
 
-/// Whether a machine may be at an address: whoever names one cannot send clients to other services, or out of their network.
-/// `is_here` says that the gateway is on this machine, where peers are then, too.
+/// Whether an address is acceptable for a peer. This stops a malicious source list from directing clients to other
+/// services or outside their network. Loopback is allowed only if the gateway is local too.
 fn is_of_a_peer(address: SocketAddr, is_here: bool) -> bool {
     address.port() >= PORT_MIN
         && own_network(address.ip())

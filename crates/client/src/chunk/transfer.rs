@@ -1,8 +1,8 @@
-//! Sealed chunks on their way to and from storage: gathered into calls, paid for with tickets, and
-//! believed only with receipts (when written) or their own hash (when read).
+//! Chunk uploads and downloads: batching, tickets and receipt verification. A write is trusted only with valid
+//! receipts, and a read only if it matches its hash.
 //!
-//! Bytes under way are bounded by two budgets. A permit is taken before a chunk's bytes exist and is
-//! given back when they are gone, whatever happens in between.
+//! Two memory budgets bound the bytes in flight. A permit is acquired before a chunk's buffer is allocated and released
+//! when it is dropped, on every path.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,67 +29,67 @@ use crate::types::error::{ClientError, is_ticket_expired, is_ticket_refused};
 use crate::util::batch::{Batcher, Limits, Weight};
 use crate::util::rate_limit::RateLimit;
 
-/// Bytes of chunks on their way up, from being read to being stored.
+/// Upload memory budget: chunk bytes that are read but not yet stored.
 const UPLOAD_BYTES_MAX: usize = 16 << 20;
-/// Bytes of chunks on their way down, from being asked for to being written.
+/// Download memory budget: chunk bytes that are requested but not yet written.
 const DOWNLOAD_BYTES_MAX: usize = 24 << 20;
-/// Calls with chunks to store under way.
+/// Maximum upload calls in flight.
 const CALLS_MAX: usize = 4;
-/// Calls for chunks under way; of small files each has its own.
+/// Maximum download calls in flight. Each small file needs its own call.
 const GETS_MAX: usize = 16;
-/// With a call under way, the next one waits until it would carry this much.
+/// While a call is in flight, the next one waits until it has this many bytes.
 const EAGER_BYTES: usize = 1 << 20;
-/// Homes whose write tickets are remembered.
+/// Number of homes whose write tickets are cached.
 const HOMES_MAX: usize = 64;
-/// How many bytes a ticket is asked for: enough for seconds of writing, little enough that what is
-/// reserved and not used does not hurt.
+/// Bytes requested per write ticket: enough for seconds of writing, but small enough that an unused reservation is
+/// harmless.
 const TICKET_BYTES: u64 = 256 << 20;
-/// A ticket is good for 60 s; one this old is not used any more.
+/// Tickets are valid for 60 s. Older ones than this are replaced.
 const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
-/// How often a call is made where its tickets are refused, each time with a fresh one.
+/// Maximum attempts, each with a new ticket, when a call's ticket is rejected.
 const TICKET_ATTEMPTS: u32 = 3;
-/// The same where a fresh ticket has expired already: the clock of the member that signed it is wrong, which the member
-/// finds out within seconds.
+/// Backoff when a new ticket has already expired. The signing member's clock is then wrong, which it detects within
+/// seconds.
 const EXPIRED_BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(100), max: Duration::from_secs(1), attempts: 12 };
 
-/// That a chunk is durable on two nodes.
+/// Confirmation that a chunk is durable on two nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
-    /// Until when both nodes keep it, even if no commit names it.
+    /// Until when both nodes keep the chunk, even if no commit references it.
     pub(crate) keep_until: LogTime,
-    /// Whether its bytes were sent, or it was there already.
+    /// False if the nodes already had the chunk, so that its bytes were not sent.
     pub(crate) sent: bool,
 }
 
-/// What became of a chunk that was stored before.
+/// The outcome of renewing a chunk's receipts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Renewed {
-    /// It is durable.
+    /// The chunk is durable.
     Kept(Stored),
-    /// It is not there, or on too few nodes.
+    /// The chunk is missing, or on too few nodes.
     Gone,
-    /// Too few nodes answered to say so.
+    /// Too few nodes responded to decide.
     Unknown,
 }
 
-/// What came of asking for a chunk.
+/// The outcome of requesting a chunk.
 pub(crate) enum Fetched {
     Bytes(Bytes),
-    /// Every node that may have it says that it does not.
+    /// Every node that could hold the chunk reports it missing.
     NotHere,
-    /// The read ticket was refused, which says nothing about the chunk.
+    /// The read ticket was rejected. The chunk may still exist.
     Refused,
 }
 
-/// A sealed chunk on its way up. Its id was computed from its bytes when it was sealed.
+/// An encrypted chunk to upload. Its ID was computed during encryption.
 pub(crate) struct Sealed {
     id: ChunkId,
     bytes: Bytes,
 }
 
 impl Sealed {
-    /// Its id and bytes; the bytes are shared.
+    /// Returns the ID and the bytes, without copying.
     pub(crate) fn parts(&self) -> (ChunkId, Bytes) {
         (self.id, self.bytes.clone())
     }
@@ -101,7 +101,7 @@ impl From<SealedChunk<Vec<u8>>> for Sealed {
     }
 }
 
-/// The way of chunks.
+/// A session's chunk batchers, memory budgets and rate limits.
 pub(crate) struct Chunks {
     puts: Batcher<Sealed, Stored>,
     renewals: Batcher<(ChunkId, u32), Renewed>,
@@ -109,7 +109,7 @@ pub(crate) struct Chunks {
     upload: Arc<Semaphore>,
     download: Arc<Semaphore>,
     pub(crate) upload_limit: RateLimit,
-    /// Readers wait for it before they take a ticket, which would grow old meanwhile.
+    /// Readers wait on this before they take a ticket, which could otherwise expire during the wait.
     pub(crate) download_limit: RateLimit,
 }
 
@@ -139,7 +139,7 @@ impl Chunks {
         };
         let gets = {
             let connection = Arc::clone(connection);
-            // Every file has a ticket of its own, so waiting for more of the same rarely pays.
+            // Each file has its own ticket, so waiting to fill a batch rarely helps.
             let limits = Limits { eager_bytes: 0, calls_max: GETS_MAX, ..limits };
             let has_bytes = |fetched: &Fetched| matches!(fetched, Fetched::Bytes(_));
             Batcher::start_with(limits, has_bytes, move |ticket, chunks| {
@@ -153,7 +153,7 @@ impl Chunks {
         Self { puts, renewals, gets, upload, download, upload_limit, download_limit }
     }
 
-    /// Room for `bytes` on their way up.
+    /// Reserves `bytes` of the upload budget.
     pub(crate) async fn reserve_upload(
         &self,
         bytes: u64,
@@ -161,7 +161,7 @@ impl Chunks {
         room(&self.upload, bytes, UPLOAD_BYTES_MAX).await
     }
 
-    /// Room for `bytes` on their way down.
+    /// Reserves `bytes` of the download budget.
     pub(crate) async fn reserve_download(
         &self,
         bytes: u64,
@@ -169,7 +169,8 @@ impl Chunks {
         room(&self.download, bytes, DOWNLOAD_BYTES_MAX).await
     }
 
-    /// Stores a chunk of a file in `home`. With `ask_first` its bytes are sent only if it is not known to be there already.
+    /// Stores a chunk, charged to `home`. With `renew_first`, tries to renew its receipts, and sends the bytes only if
+    /// that fails.
     pub(crate) async fn store(
         &self,
         home: InodeId,
@@ -185,7 +186,7 @@ impl Chunks {
         self.puts.answer(Weight { group: id_bytes(home), bytes }, chunk).await
     }
 
-    /// Asks for new receipts.
+    /// Requests new receipts for a stored chunk.
     pub(crate) async fn renew(
         &self,
         home: InodeId,
@@ -195,7 +196,7 @@ impl Chunks {
         self.renewals.answer(Weight { group: id_bytes(home), bytes: 0 }, (chunk, length)).await
     }
 
-    /// Reads the sealed bytes of a chunk. They are not checked yet.
+    /// Fetches a chunk's ciphertext, unverified.
     pub(crate) async fn fetch(
         &self,
         ticket: &Bytes,
@@ -217,7 +218,7 @@ async fn room(
     Arc::clone(budget).acquire_many_owned(permits).await.map_err(|_| ClientError::Stopped)
 }
 
-/// The write tickets in use.
+/// Cached write tickets, by home.
 struct Tickets(BoundedCache<Bytes, Arc<HomeTicket>>);
 
 impl Tickets {
@@ -230,7 +231,7 @@ impl Tickets {
     }
 }
 
-/// The write ticket in use for one home.
+/// The current write ticket of one home.
 struct HomeTicket {
     home: Bytes,
     held: Mutex<Option<Ticket>>,
@@ -243,7 +244,7 @@ struct Ticket {
 }
 
 impl HomeTicket {
-    /// A ticket good for `bytes` more.
+    /// Returns a ticket with `bytes` of allowance left, requesting a new one if needed.
     async fn take(&self, connection: &Connection, bytes: u64) -> Result<Bytes, Status> {
         let mut held = self.held.lock().await;
         if let Some(ticket) = held.as_mut()
@@ -350,7 +351,7 @@ async fn get(
     Ok(answer.fetched.into_iter().map(|it| Ok(fetched(it))).collect())
 }
 
-/// Makes a call that needs a write ticket, with a fresh one if the first is refused.
+/// Makes a call that needs a write ticket, and retries with a new ticket if it is rejected.
 async fn with_ticket<'a, R, F>(
     connection: &Connection,
     tickets: &HomeTicket,
@@ -368,7 +369,7 @@ where
             Err(status) if is_ticket_refused(&status) => {
                 tickets.forget().await;
                 let pause = match is_ticket_expired(&status) {
-                    // The first one may just have been too old.
+                    // The first ticket may simply have been too old.
                     true if refused == 0 => Some(Duration::ZERO),
                     true => EXPIRED_BACKOFF.delay(refused, &mut jitter),
                     false => (refused + 1 < TICKET_ATTEMPTS).then_some(Duration::ZERO),
@@ -382,8 +383,8 @@ where
     }
 }
 
-/// Checks the receipts of an answer. One that does not hold may be by a storage node that came after the
-/// descriptor this session knows, so that is asked for before anybody is blamed.
+/// Verifies the receipts in a response. An invalid one may come from a node added after the session's descriptor, so
+/// the descriptor is refreshed before tampering is reported.
 async fn verify_receipts(
     connection: &Arc<Connection>,
     asked: Vec<(ChunkId, u32)>,
@@ -406,7 +407,7 @@ async fn verify_receipts(
     Ok(verified)
 }
 
-/// Receipts are many signatures, so they are checked off the event loop.
+/// Verifies receipts on a blocking thread, because there are many signatures.
 async fn verify_receipts_once(
     connection: &Arc<Connection>,
     answer: Arc<Vec<((ChunkId, u32), pb::Stored)>>,
@@ -426,8 +427,8 @@ async fn verify_receipts_once(
     verified.await.map_err(|_| ClientError::Stopped)
 }
 
-/// Until when two different storage nodes of this cluster promise to keep a chunk of this length. A
-/// receipt that does not hold is an attack, or a node that has lost its mind; too few are a failure.
+/// Verifies a chunk's receipts and returns their earliest expiry. An invalid receipt is reported as tampering, and
+/// receipts from fewer than two distinct nodes as `NotDurable`.
 pub(crate) fn durable_until(
     descriptor: &Descriptor,
     cluster: &ClusterId,

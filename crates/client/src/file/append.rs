@@ -1,8 +1,8 @@
-//! Writing into a file what a pipe or a local file gives, however long it is: sealed and stored as it comes, and one
-//! version in the end.
+//! Appends or writes a pipe or local file of any length into a remote file. Slots are encrypted and stored as they
+//! arrive, and committed as one version.
 //!
-//! What fits into [`HELD_BYTES_MAX`] is held, and so can be sealed anew where somebody else changes the file meanwhile. A
-//! longer local file is read again then. What a longer pipe gave is gone: that write is refused as a conflict.
+//! Input that fits in [`HELD_BYTES_MAX`] is buffered, so it can be re-encrypted after a concurrent change. A longer
+//! local file is read again. A longer pipe cannot be replayed, so the write fails with a conflict.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -32,18 +32,18 @@ use crate::session::Session;
 use crate::types::options::WriteOptions;
 use crate::types::progress::{Report, Tally};
 
-/// So much of what comes is held in memory.
+/// Maximum input buffered in memory.
 const HELD_BYTES_MAX: usize = 16 << 20;
-/// Slots that are sealed and stored at a time.
+/// Slots encrypted and stored concurrently.
 const SLOTS_IN_FLIGHT: usize = 8;
 
-/// Bytes that come front to back, the first of them read ahead.
+/// Sequential input, whose first bytes are already buffered.
 struct Incoming {
     source: Source,
     ahead: Bytes,
-    /// How many bytes of the source were read.
+    /// Bytes read from the source so far.
     read: u64,
-    /// Where in the file the next byte goes.
+    /// The file offset of the next byte.
     at: u64,
 }
 
@@ -61,8 +61,8 @@ impl Incoming {
 }
 
 impl Session {
-    /// Writes all that a reader gives at an offset of a file, or at its end where there is none. `name` is what the
-    /// reader is called in messages.
+    /// Writes everything from `reader` at `offset`, or appends it if `offset` is `None`. `name` identifies the reader
+    /// in errors.
     #[boxed]
     pub async fn write_from(
         &self,
@@ -108,7 +108,8 @@ impl Session {
         }
         let (what, tally) = (path.to_string(), Tally::default());
         let mut attempts = self.attempts(path.to_string());
-        // What was stored of a stream, with the version that it builds on. It cannot be encrypted again.
+        // The version already uploaded from a stream, with the etag that it is based on. A stream cannot be
+        // re-encrypted.
         let mut stored: Option<(String, WriteId, Made)> = None;
         loop {
             let (found, content) = self.content_to_change(path).await?;
@@ -143,7 +144,7 @@ impl Session {
         }
     }
 
-    /// Seals and stores what comes, slot by slot, as a version that follows on `content`.
+    /// Encrypts and stores the input slot by slot, and returns a version based on `content`.
     async fn lay(
         &self,
         content: &Content,
@@ -161,7 +162,7 @@ impl Session {
             vault: Arc::clone(&content.vault),
         });
         let (mut changes, mut promise) = (Vec::new(), Promise::of(content.vault.inode()));
-        // The last slot of the old content is a full one once there is something behind it.
+        // A partial last slot must be extended to full size once data follows it.
         let edge = old_length / class.bytes();
         if edge < offset / class.bytes() && !old_length.is_multiple_of(class.bytes()) {
             let plan = Plan { old_length, length: offset, offset, bytes: &[] };

@@ -1,5 +1,5 @@
-//! Copying files and trees. Content is read and encrypted again, because every file has its own keys. A dry run takes the same
-//! walk and writes nothing.
+//! Copies files and trees. Content is downloaded and re-encrypted, because every file has its own keys. A dry run does
+//! the same walk without writing.
 
 use std::sync::Arc;
 
@@ -23,18 +23,18 @@ use crate::types::options::{Guards, PutOptions};
 use crate::types::progress::{Progress, Silent};
 use crate::util::boxed;
 
-/// Names that are listed at a time. The small files among them are copied together.
+/// Entries listed per page. The small files of a page are copied concurrently.
 const PAGE: u32 = 64;
 /// Larger files are copied one by one, so that no copy waits for transfer buffers that another one holds.
 const SMALL_BYTES_MAX: u64 = 128 << 10;
 
-/// How an item is copied.
+/// Options for a copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct CopyOptions {
     /// Whether a directory is copied with everything in it.
     pub recursive: bool,
-    /// What the source and the destination must be.
+    /// Etag preconditions on the source and the destination.
     pub guards: Guards,
     /// Whether the effects are only reported.
     pub dry_run: bool,
@@ -42,7 +42,7 @@ pub struct CopyOptions {
 
 /// A copy in progress.
 struct Copying<'a> {
-    /// The session that reads the source, which stays as it was at the start.
+    /// Reads the source as it was when the copy started.
     snapshot: Session,
     options: &'a CopyOptions,
     restrictions: Restrictions,
@@ -59,11 +59,11 @@ enum Restrictions {
 /// A directory that receives copies, or a file that receives content.
 #[derive(Clone)]
 struct Receiver {
-    /// The session within the directory.
+    /// A session based at this directory.
     session: Session,
     site: Site,
     is_new: bool,
-    /// Whose gain is already reported, here or above.
+    /// Principals whose new access is already reported for this directory or an ancestor.
     reported: Audience,
 }
 
@@ -89,7 +89,7 @@ impl Session {
         self.copy_if(from, to, recursive, &Guards::none(), progress).await
     }
 
-    /// As [`Self::copy`], only if both names are as they were seen.
+    /// Like [`Self::copy`], but only if the etags in `guards` still match.
     #[boxed]
     pub async fn copy_if(
         &self,
@@ -121,7 +121,7 @@ impl Session {
         Box::pin(self.copy_item(from, to, options, Restrictions::Keep, progress)).await
     }
 
-    /// Copies a tree that the user has chosen to disclose as a whole.
+    /// Copies a tree without its restrictions, because the user has chosen to disclose all of it.
     pub(crate) async fn copy_unrestricted(
         &self,
         from: &RemotePath,
@@ -133,7 +133,7 @@ impl Session {
         copied.await?.require_complete()
     }
 
-    /// Copies one file, with other attributes than its own.
+    /// Copies one file, with the attributes in `options` instead of its own.
     pub(crate) async fn copy_as(
         &self,
         from: &RemotePath,
@@ -173,7 +173,7 @@ impl Session {
         let options = PutOptions { if_version: None, if_etag: etag.clone(), ..options.clone() };
         let copied = async {
             self.restrict(to).await?;
-            // Another file may have had the name at that moment.
+            // Another file may have replaced this one before it was restricted.
             let stat = self.stat(to).await?;
             if !stat.is_restricted || stat.etag != etag {
                 return Err(ClientError::Conflict { what: to.to_string() });
@@ -182,7 +182,7 @@ impl Session {
         };
         let copied = Box::pin(copied).await;
         if let (Err(_), Some(etag)) = (&copied, etag) {
-            // The first error is the one to report.
+            // Report the original error, not a cleanup failure.
             let _ = self.remove_if(to, false, &etag).await;
         }
         copied
@@ -267,7 +267,7 @@ impl Copying<'_> {
         Ok(())
     }
 
-    /// Copies some entries of a directory, and returns the subdirectories among them.
+    /// Copies a page of directory entries, and returns the subdirectories among them.
     async fn page(
         &mut self,
         parent: &Pending,
@@ -318,7 +318,7 @@ impl Copying<'_> {
         Ok(directories)
     }
 
-    /// Decides who can read the copy of an item and records that. Returns whether the copy is to be restricted.
+    /// Determines and records who can read an item's copy. Also returns whether the copy must be restricted.
     async fn place(
         &mut self,
         (inode, vault): (InodeId, &Vault),
@@ -336,7 +336,7 @@ impl Copying<'_> {
             record_path(&mut self.effects.restricted, to);
         }
         let gained = site.audience.beyond(&session.audience(vault));
-        // The effect on a directory stands for its contents, except for restricted ones.
+        // A directory's effect covers its contents, except restricted ones.
         if (is_restricted || !gained.beyond(&parent.reported).is_empty())
             && let Some(effect) = session.effect(to, &Audience::default(), &gained).await?
         {

@@ -1,4 +1,4 @@
-//! Downloads one file. It is written under a temporary name and flushed before it takes its own.
+//! Downloads one file: writes it under a temporary name, flushes it and renames it into place.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
@@ -28,11 +28,11 @@ use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
 use crate::util::boxed;
 
-/// Permission bits of a local file where the remote one has no attributes to say them.
+/// Mode of a downloaded file whose remote file has no attributes.
 const FILE_MODE: u32 = 0o600;
 
 impl Session {
-    /// Reads a file, or an older version of it, front to back.
+    /// Opens a file, or one of its versions, for sequential reading.
     #[boxed]
     pub async fn open(
         &self,
@@ -45,7 +45,7 @@ impl Session {
         Ok(FileReader::new(self, content, 0, length).with_download_of(Some(path)))
     }
 
-    /// Reads the bytes `from..to` of a file, or of an older version of it, as far as there are any.
+    /// Opens the byte range `from..to` of a file or version, clamped to its length.
     #[boxed]
     pub async fn open_range(
         &self,
@@ -58,8 +58,7 @@ impl Session {
         Ok(FileReader::new(self, content, from, to).with_download_of(Some(path)))
     }
 
-    /// Reads up to `count` bytes at `offset`; fewer at the end of the file. For ranges that fit into
-    /// memory.
+    /// Reads up to `count` bytes at `offset` into memory. Returns fewer at the end of the file.
     #[boxed]
     pub async fn read_range(
         &self,
@@ -77,7 +76,7 @@ impl Session {
         Ok(bytes)
     }
 
-    /// Gets a file. It is written beside `local` and takes the name when it is whole.
+    /// Downloads a file to a temporary name beside `local`, and renames it when complete.
     #[boxed]
     pub async fn get_file(
         &self,
@@ -113,7 +112,7 @@ impl Session {
         Ok(length)
     }
 
-    /// The current version of a file that is about to be changed.
+    /// The current version of a file that is about to be modified.
     pub(crate) async fn content_to_change(
         &self,
         path: &RemotePath,
@@ -201,7 +200,8 @@ impl Session {
         blocking(move || Arrival::file(destination, file, length, &attrs)).await
     }
 
-    /// A file and one of its versions, or one that the path has held before.
+    /// Resolves a path and opens the current or the given version. That version may belong to an earlier file at the
+    /// path.
     pub(crate) async fn content(
         &self,
         path: &RemotePath,
@@ -238,7 +238,7 @@ impl Session {
         };
         is_a_file(&found, &what)?;
         let content = self.version_of(&found, own, &what).await.map_err(|error| match error {
-            // By the number that was asked for, and not by the file's own.
+            // Report the version number that was requested, not the file's own numbering.
             ClientError::NotFound { .. } => {
                 ClientError::not_found(format!("version {version} of {path}"))
             }
@@ -248,7 +248,7 @@ impl Session {
     }
 }
 
-/// Where a single download goes. Blocks.
+/// Resolves the local destination of a single download. Blocks.
 fn destination(local: &Path, overwrite: bool) -> Result<Destination, ClientError> {
     let (dir, name) = LocalDir::of_file(local)?;
     forget_unfinished(&dir);
@@ -260,7 +260,7 @@ fn destination(local: &Path, overwrite: bool) -> Result<Destination, ClientError
     Ok(Destination { dir: Arc::new(dir), name, compared })
 }
 
-/// Names one version of a file under one local name, so that a later attempt finds what an earlier one has left.
+/// Identifies a download by version and local name, so that a retry finds the partial file.
 fn mark(content: &Content, name: &OsStr) -> [u8; 8] {
     let mut hasher = blake3::Hasher::new();
     hasher.update(content.inode.as_bytes());

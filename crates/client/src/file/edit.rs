@@ -1,5 +1,5 @@
-//! Changing part of a file, its attributes, or which version is current. Only the slots that change are
-//! sealed and sent; the rest of the version is the one before.
+//! Partial writes, truncation, attribute changes and version restores. Only changed slots are encrypted and uploaded;
+//! the others are shared with the previous version.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -36,21 +36,20 @@ use crate::types::options::{PutOptions, WriteOptions};
 use crate::types::progress::{Report, Silent, Tally};
 use crate::util::boxed;
 
-/// Slots that are read, sealed and stored at a time.
+/// Slots read, encrypted and stored concurrently.
 const SLOTS_IN_FLIGHT: usize = 64;
 
-/// A change of content, in terms of what is there.
+/// A change to a file's content.
 #[derive(Clone, Copy)]
 enum Edit<'a> {
-    /// Bytes at an offset; the file grows where they go beyond its end.
+    /// Writes at an offset, extending the file if needed.
     Write { offset: u64, bytes: &'a [u8] },
-    /// Bytes at the end.
     Append { bytes: &'a [u8] },
-    /// Another length; what is added is zeros.
+    /// Truncates the file, or extends it with zeros.
     Resize { length: u64 },
 }
 
-/// An edit of a file of known length: which length it gets, and which bytes go where.
+/// An edit resolved against the file's length: the new length, and the bytes to write at `offset`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Plan<'a> {
     pub(crate) old_length: u64,
@@ -77,8 +76,8 @@ impl<'a> Edit<'a> {
 }
 
 impl Plan<'_> {
-    /// The slots whose content changes, or whose length does: those that are written to, and the
-    /// partly filled one at the old or the new end. What is added beyond is holes.
+    /// The slots whose content or length changes: those written, and the partial slot at the old or new end. Other
+    /// added slots are holes.
     fn slots(&self, class: u64) -> BTreeSet<u64> {
         let mut slots = BTreeSet::new();
         let count = u64::try_from(self.bytes.len()).unwrap_or(u64::MAX);
@@ -92,7 +91,7 @@ impl Plan<'_> {
         slots
     }
 
-    /// Whether no byte of the old content of a slot is left in the new one.
+    /// Whether the edit replaces all of a slot's old content.
     fn covers(&self, slot: u64, class: u64) -> bool {
         let start = slot * class;
         let end = (start + class).min(self.old_length).min(self.length);
@@ -100,7 +99,7 @@ impl Plan<'_> {
         end <= start || (self.offset <= start && end <= self.offset + count)
     }
 
-    /// The new content of a slot, from its old one.
+    /// Applies the edit to a slot's old content.
     fn content(&self, slot: u64, class: u64, old: &[u8]) -> Vec<u8> {
         let start = slot * class;
         let size = index(self.length.saturating_sub(start).min(class));
@@ -119,7 +118,7 @@ impl Plan<'_> {
 }
 
 impl Session {
-    /// Writes bytes at an offset of a file; it grows where they go beyond its end.
+    /// Writes bytes at an offset, extending the file if needed.
     #[boxed]
     pub async fn overwrite_range(
         &self,
@@ -131,7 +130,7 @@ impl Session {
         self.edit(path, Edit::Write { offset, bytes }, options).await
     }
 
-    /// Writes bytes at the end of a file, wherever that is when they arrive.
+    /// Appends bytes at the file's end as of the commit.
     #[boxed]
     pub async fn append(
         &self,
@@ -142,7 +141,7 @@ impl Session {
         self.edit(path, Edit::Append { bytes }, options).await
     }
 
-    /// Gives a file another length; what is added is zeros.
+    /// Truncates a file, or extends it with zeros.
     #[boxed]
     pub async fn truncate(
         &self,
@@ -153,7 +152,7 @@ impl Session {
         self.edit(path, Edit::Resize { length }, options).await
     }
 
-    /// Brings an older version back, as a new one with the same content.
+    /// Restores a previous version as a new version with the same content.
     #[boxed]
     pub async fn restore_version(
         &self,
@@ -165,7 +164,7 @@ impl Session {
         Ok(Report { version: stat.version, length: stat.length, etag: stat.etag, transfer })
     }
 
-    /// Makes a symbolic link that points at `target`, whatever that is.
+    /// Creates a symlink to `target`, which is not validated.
     #[boxed]
     pub async fn symlink(&self, path: &RemotePath, target: &[u8]) -> Result<(), ClientError> {
         let source = Source::Memory(target.into());
@@ -181,8 +180,8 @@ impl Session {
         self.set_attributes(path, |attrs| attrs.mode = Mode::from_bits(mode)).await
     }
 
-    /// Sets the time of the last change. Of a file it is part of its version, so it makes a new one
-    /// with the same content.
+    /// Sets the modification time. A file's mtime is part of its version, so this creates a new version with the same
+    /// content.
     #[boxed]
     pub async fn set_mtime(&self, path: &RemotePath, mtime_ns: i64) -> Result<(), ClientError> {
         if !matches!(self.place(path, attrs_and_head()).await?, Place::Name(located)
@@ -230,13 +229,13 @@ impl Session {
                 Err(Rejection::Conflict { .. }) if options.if_version.is_some() => {
                     return Err(ClientError::Conflict { what });
                 }
-                // Somebody was faster, or this was too slow: start from what is there now.
+                // A concurrent write won, or the receipts expired: retry from the current version.
                 Err(rejection) => self.retry(&mut attempts, rejection, path).await?,
             }
         }
     }
 
-    /// Makes a version out of the current one: seals and stores the slots that change.
+    /// Prepares the next version by encrypting and storing the changed slots.
     async fn make_version(
         &self,
         content: &Content,
@@ -289,7 +288,7 @@ impl Session {
         })
     }
 
-    /// Reads what is left of a slot, changes it, seals and stores it.
+    /// Read-modify-write of one slot. Returns its new manifest entry and receipt expiry.
     pub(crate) async fn edit_slot(
         &self,
         content: &Content,
@@ -322,7 +321,7 @@ impl Session {
         self.read_part(content, slot * class, (slot + 1) * class).await
     }
 
-    /// The first bytes of a version, from slots or inline.
+    /// The first `count` bytes of a version, inline or from slots.
     async fn first_bytes(&self, content: &Content, count: u64) -> Result<Vec<u8>, ClientError> {
         match &content.inline {
             Some(inline) => Ok(inline.get(..index(count)).unwrap_or_default().to_vec()),
@@ -355,8 +354,7 @@ impl Session {
             return Ok(Manifest::default());
         }
         let head = &content.head;
-        // A shorter file is cut along the path to its new last slot; new slots hang from the pages
-        // above the old last one.
+        // Truncation needs the pages on the path to the new last slot. Extension needs those above the old last slot.
         let last = length.div_ceil(head.class.bytes()).saturating_sub(1);
         let touched: BTreeSet<u64> = match head.slots.checked_sub(1) {
             Some(old_last) => {
@@ -373,7 +371,7 @@ impl Session {
         Ok(Manifest::of_version(head.root, head.slots, &pages))
     }
 
-    /// Makes what was prepared the next version.
+    /// Commits a prepared version as the file's new head.
     #[boxed]
     pub(crate) async fn commit(
         &self,
@@ -422,7 +420,7 @@ impl Session {
         self.try_set_attributes(path, changed).await.map(drop)
     }
 
-    /// Replaces the attributes at a path, and returns its inode with the new ones.
+    /// Updates the attributes at a path, and returns its inode and the new attributes.
     pub(crate) async fn try_set_attributes(
         &self,
         path: &RemotePath,
@@ -477,7 +475,7 @@ impl Session {
     }
 }
 
-/// Why a change of so much is not one write.
+/// The error for an edit that changes too many slots for one op.
 pub(crate) fn too_many_slots(class: ChunkClass) -> ClientError {
     let what = format!(
         "a single write can change at most {CHANGES_MAX} slots of {} bytes; upload the whole file instead",
@@ -513,7 +511,7 @@ impl Made {
         }
     }
 
-    /// The content of a version that exists; no slot changes.
+    /// A version with the same content as an existing one.
     fn same_as(content: &Content) -> Self {
         Self {
             length: content.length,
@@ -526,7 +524,7 @@ impl Made {
     }
 }
 
-/// Ranges of pages, each of at most as many slots as one question may ask for, that cover the slots.
+/// Covers the slots with ranges that each fit in one manifest query.
 fn ranges(slots: &BTreeSet<u64>) -> Vec<(u64, u64)> {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for slot in slots {
@@ -536,7 +534,7 @@ fn ranges(slots: &BTreeSet<u64>) -> Vec<(u64, u64)> {
             {
                 *to = slot + 1;
             }
-            // A range begins at a page, so that no ticket names more chunks than it may.
+            // Align ranges to manifest pages, so that no ticket exceeds its chunk limit.
             _ => ranges.push((slot - slot % 64, slot + 1)),
         }
     }
@@ -553,7 +551,7 @@ mod tests {
 
     const CLASS: u64 = 10;
 
-    /// Applies a plan slot by slot to content that is kept whole, as the engine does.
+    /// Applies an edit slot by slot, as the engine does, to content in memory.
     fn apply(old: &[u8], edit: Edit<'_>) -> (Vec<u8>, Vec<u64>) {
         let plan = edit.plan(old.len() as u64).unwrap();
         let mut content = old.to_vec();

@@ -1,5 +1,5 @@
-//! Where the content of an upload comes from: a local file, which can be read again, or a stream, which
-//! cannot. Both are read slot by slot, front to back, off the event loop.
+//! Upload sources: local files and memory, which can be read again, and streams, which cannot. All are read
+//! sequentially, slot by slot, off the async runtime.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,37 +15,36 @@ use crate::file::reader::FileReader;
 use crate::file::upload::mtime_ns;
 use crate::types::error::ClientError;
 
-/// How much is read of a file that says that it is empty, before it is taken for a stream.
+/// Bytes read from a file that reports length zero before it is treated as a stream.
 const FIRST_BYTES: u64 = 64 << 10;
 
-/// Content to be put.
+/// The content of an upload.
 #[derive(Clone)]
 pub(crate) enum Source {
-    /// A regular file of a length that was looked at once.
+    /// A regular file, with its length and mtime when it was opened.
     File { file: Arc<File>, path: PathBuf, length: u64, mtime_ns: i64 },
-    /// Bytes that are there already.
     Memory(Arc<[u8]>),
-    /// A version of a remote file, read front to back.
+    /// A version of a remote file, and its length.
     Remote(Arc<tokio::sync::Mutex<Remote>>, u64),
-    /// Pieces as they come, front to back.
+    /// An async stream of buffers.
     Pieces(Arc<tokio::sync::Mutex<Pieces>>),
-    /// A stream.
+    /// A blocking reader.
     Stream { reader: Arc<Mutex<Box<dyn Read + Send>>>, path: PathBuf },
 }
 
-/// A remote file that is being read, and what was read ahead of it.
+/// A remote file with a read-ahead buffer.
 pub(crate) struct Remote {
     reader: FileReader,
     ahead: Vec<u8>,
 }
 
-/// Pieces that come, and what came of them ahead of time.
+/// An async stream with a read-ahead buffer.
 pub(crate) struct Pieces {
     pieces: PieceStream,
     ahead: BytesMut,
 }
 
-/// Content that comes in pieces of any size.
+/// Content as a stream of buffers of any size.
 pub type PieceStream = BoxStream<'static, Result<Bytes, ClientError>>;
 
 impl Pieces {
@@ -73,14 +72,14 @@ impl Remote {
 }
 
 impl Source {
-    /// A remote file.
     pub(crate) fn remote(reader: FileReader) -> Self {
         let length = reader.length();
         let remote = Remote { reader, ahead: Vec::new() };
         Self::Remote(Arc::new(tokio::sync::Mutex::new(remote)), length)
     }
 
-    /// A file that is open. Some say that they are empty and are not, in /proc and on some mounts: these are read like a stream.
+    /// Wraps an open file. Files in `/proc` and on some mounts report length zero but have content; these are read as
+    /// streams.
     pub(crate) fn file(mut file: File, path: &Path) -> Result<Self, ClientError> {
         let found = file.metadata().map_err(|error| ClientError::local("stat", path, error))?;
         let length = found.len();
@@ -101,25 +100,24 @@ impl Source {
         })
     }
 
-    /// Whether somebody has written to a local file since it was opened. Blocks.
+    /// Whether a local file's length or mtime has changed since it was opened. Blocks.
     pub(crate) fn has_changed(&self) -> bool {
         let Self::File { file, length, mtime_ns: opened, .. } = self else { return false };
         let now = file.metadata();
         now.is_ok_and(|now| now.len() != *length || mtime_ns(&now) != *opened)
     }
 
-    /// A stream, with a name for messages.
+    /// Wraps a reader. `name` identifies it in errors.
     pub(crate) fn stream(reader: Box<dyn Read + Send>, name: &Path) -> Self {
         Self::Stream { reader: Arc::new(Mutex::new(reader)), path: name.to_owned() }
     }
 
-    /// Pieces as they come.
     pub(crate) fn pieces(pieces: PieceStream) -> Self {
         let pieces = Pieces { pieces, ahead: BytesMut::new() };
         Self::Pieces(Arc::new(tokio::sync::Mutex::new(pieces)))
     }
 
-    /// How long the content is, where that is known beforehand.
+    /// The content's length, if known in advance.
     pub(crate) fn length(&self) -> Option<u64> {
         match self {
             Self::File { length, .. } | Self::Remote(_, length) => Some(*length),
@@ -166,8 +164,8 @@ impl Source {
         }
     }
 
-    /// Reads up to `count` bytes at `offset`; fewer only at the end. Streams and remote files must be
-    /// read front to back.
+    /// Reads up to `count` bytes at `offset`, fewer only at the end. Streams and remote files must be read
+    /// sequentially.
     pub(crate) async fn read_off(&self, offset: u64, count: usize) -> Result<Vec<u8>, ClientError> {
         if let Self::Remote(remote, _) = self {
             return remote.lock().await.read(count).await;
@@ -182,7 +180,6 @@ impl Source {
     }
 }
 
-/// Whether all bytes are zero.
 pub(crate) fn is_zero(bytes: &[u8]) -> bool {
     // Compared block by block, which the compiler turns into wide loads.
     const ZEROS: [u8; 4096] = [0; 4096];

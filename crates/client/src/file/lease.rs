@@ -1,9 +1,9 @@
-//! The promises of storage nodes for chunks that no op names yet. They run out, and content may come more
-//! slowly than that: from a pipe, or over a thin line. So they are renewed on the way, a good while before
-//! their time, and once more if a commit comes too late. Nothing is sent again for it.
+//! Lease renewal for uploaded chunks that no op references yet. Receipts expire, and content from a pipe or a slow link
+//! may take longer than that. They are therefore renewed well before expiry, and again if a commit is too late. Renewal
+//! resends no data.
 //!
-//! A promise for many chunks is as good as the earliest one. It only gets later when all of them were
-//! renewed: a chunk that nodes gave up must never be named.
+//! A lease on many chunks ends with the earliest receipt. It is extended only if every chunk was renewed, because a
+//! commit must never reference a chunk that the nodes have dropped.
 
 use std::time::{Duration, Instant};
 
@@ -17,21 +17,21 @@ use crate::file::upload::earliest;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Renewals of one part that are handed in at a time; they go together in calls of many.
+/// Maximum concurrent renewals for one part. They are batched into calls.
 const RENEWALS_IN_FLIGHT: usize = 4096;
-/// Promises are renewed when this part of their time is left. Nodes extend one once half is left.
+/// A lease is renewed when its lifetime divided by this remains. Nodes extend a receipt once half remains.
 const LEFT_PART: u64 = 3;
-/// An attempt that did not help is repeated after this part of the time.
+/// A failed renewal is retried after the lifetime divided by this.
 const RETRY_PART: u64 = 12;
-/// And not sooner than after this, however short the promises are.
+/// Minimum delay between renewal attempts, however short the lease.
 const RETRY_AFTER_MIN: Duration = Duration::from_millis(100);
 
-/// Until when all chunks of a part are kept.
+/// Tracks the earliest receipt expiry among the chunks of an upload part.
 pub(crate) struct Promise {
-    /// The home that pays for them.
+    /// The home that is charged for the chunks.
     home: InodeId,
     until: Option<LogTime>,
-    /// For how long nodes promise.
+    /// The longest receipt lifetime seen.
     life_ms: u64,
     not_before: Option<Instant>,
 }
@@ -41,19 +41,19 @@ impl Promise {
         Self { home, until: None, life_ms: 0, not_before: None }
     }
 
-    /// Until when every chunk is kept; none where there is no chunk.
+    /// The earliest expiry, or `None` if there are no chunks.
     pub(crate) fn until(&self) -> Option<LogTime> {
         self.until
     }
 
-    /// One more chunk, kept until then.
+    /// Adds a chunk whose receipts expire at `until`.
     pub(crate) fn add(&mut self, now: LogTime, until: Option<LogTime>) {
         let Some(until) = until else { return };
         self.until = earliest(self.until, Some(until));
         self.life_ms = self.life_ms.max(until.unix_ms().saturating_sub(now.unix_ms()));
     }
 
-    /// How long to wait before renewing; none where there is nothing to renew.
+    /// The time until the next renewal, or `None` if there is nothing to renew.
     pub(crate) fn due_in(&self, now: LogTime) -> Option<Duration> {
         let left = self.until?.unix_ms().saturating_sub(now.unix_ms());
         let due = Duration::from_millis(left.saturating_sub(self.life_ms / LEFT_PART));
@@ -62,7 +62,7 @@ impl Promise {
     }
 }
 
-/// Waits until a renewal is due; for ever where none is.
+/// Sleeps until a renewal is due, or forever if none is.
 pub(crate) async fn due(after: Option<Duration>) {
     match after {
         Some(after) => tokio::time::sleep(after).await,
@@ -71,8 +71,8 @@ pub(crate) async fn due(after: Option<Duration>) {
 }
 
 impl Session {
-    /// Asks for new receipts of those of the changed slots that lie at `from` or behind. Says whether all of
-    /// them are still there; the promise is as it was if not. Where too few nodes answer to say so, it fails.
+    /// Renews the receipts of the changed slots at or after `from`. Returns false, leaving the expiry unchanged, if any
+    /// chunk is gone. Fails if too few nodes respond to decide.
     pub(crate) async fn renew(
         &self,
         promise: &mut Promise,
@@ -106,8 +106,8 @@ impl Session {
         Ok(true)
     }
 
-    /// As [`Self::renew`], if it is time. What does not work now is tried again later: until the promise has
-    /// run out nothing is lost.
+    /// Calls [`Self::renew`] if a renewal is due. Temporary errors are ignored and retried later, since nothing is lost
+    /// before the lease expires.
     pub(crate) async fn renew_if_due(
         &self,
         promise: &mut Promise,
@@ -128,8 +128,7 @@ impl Session {
 mod tests {
     use super::*;
 
-    /// Goal: a promise is renewed when a third of its time is left, and an attempt that changed nothing is
-    /// not repeated at once. Method: the plan for times that are given.
+    /// Also checks that a failed renewal is not retried immediately.
     #[test]
     fn renewal_is_due_when_a_third_is_left() {
         let at = LogTime::from_unix_ms;

@@ -1,5 +1,5 @@
-//! Notices ransomware in the user's own session. Servers see no content, so only the client can tell that readable files
-//! are being replaced with encrypted ones. It warns and reports, and blocks nothing.
+//! Ransomware detection in the user's own session. Servers see no content, so only the client can tell that readable
+//! files are being replaced with encrypted ones. It warns and reports, but blocks nothing.
 
 use coffer_proto::v1 as pb;
 
@@ -10,7 +10,7 @@ use crate::util::boxed;
 
 /// Only the start of a file is examined.
 const SAMPLE_BYTES: usize = 4096;
-/// Shorter content is too little for the test.
+/// Shorter content is too small for the chi-squared test.
 const SAMPLE_BYTES_MIN: usize = 128;
 /// The chi-squared statistic of random bytes has mean 255 and standard deviation 23. That of text or Base64 exceeds 600.
 const CHI_SQUARED_MAX: usize = 400;
@@ -60,7 +60,8 @@ pub(crate) fn looks_encrypted(content: &[u8]) -> bool {
 }
 
 impl Session {
-    /// Finishes the check of this session's recent changes, and says how to undo them if they look like ransomware.
+    /// Finishes checking this session's recent changes. If they look like ransomware, returns a warning with
+    /// instructions to undo them.
     #[boxed]
     pub async fn ransomware_warning(&self) -> Option<RansomwareWarning> {
         self.check_for_ransomware(true).await;

@@ -1,5 +1,5 @@
-//! Reading the content of a version: which chunks stand behind which slots, as the signed root says;
-//! each chunk checked whole by its id, then opened; a bounded number of bytes ahead of the reader.
+//! Reads a version's content. The manifest, verified against the signed root, maps slots to chunks. Each chunk is
+//! verified against its ID and then decrypted. Read-ahead is bounded.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,21 +30,21 @@ use crate::session::reports::Suspicion;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Slots of one file under way at a time; their bytes are bounded by the session's budget.
+/// Maximum slots of one file in flight. The session's download budget bounds their bytes.
 pub(crate) const SLOTS_AHEAD: usize = 64;
-/// A ticket is good for 60 s; one this old is not used any more.
+/// Tickets are valid for 60 s. Older ones than this are replaced.
 const TICKET_AGE_MAX: Duration = Duration::from_secs(40);
-/// How often a chunk that is not to be had is asked for, each time with a fresh ticket.
+/// Maximum attempts to fetch a missing chunk, each with a new ticket.
 const FETCH_ATTEMPTS: u32 = 4;
-/// The same where fresh tickets are refused: a member whose clock is wrong finds that out within seconds.
+/// Maximum attempts if new tickets are rejected. A member with a wrong clock detects that within seconds.
 const REFUSED_ATTEMPTS: u32 = 6;
-/// How long to wait before that: a node that comes back, or a copy that is being made, takes a while.
+/// Backoff step between attempts, to allow for a node restart or a replica repair.
 const FETCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// One version of a file, opened.
+/// One version of a file, with its keys and decrypted metadata.
 pub(crate) struct Content {
     pub(crate) inode: InodeId,
-    /// Its number at the path it was found under.
+    /// The version number at the path by which the file was found.
     pub(crate) number: u64,
     pub(crate) vault: Arc<Vault>,
     pub(crate) key: Arc<FileKeys>,
@@ -52,13 +52,13 @@ pub(crate) struct Content {
     pub(crate) length: u64,
     pub(crate) mtime_ns: i64,
     pub(crate) inline: Option<Plaintext>,
-    /// The first slots, where they came along with the name.
+    /// The first slots, if the lookup returned them.
     first: Option<Arc<Range>>,
-    /// Other machines that may have it.
+    /// Peers that may hold this version.
     pub(crate) sources: Option<Arc<FileSources>>,
 }
 
-/// The chunks of some slots, with the ticket to read them.
+/// The chunks of a range of slots, with their read ticket.
 pub(crate) struct Range {
     from: u64,
     to: u64,
@@ -66,17 +66,17 @@ pub(crate) struct Range {
     ticket: Mutex<(Bytes, Instant)>,
 }
 
-/// Slots that are still to be fetched, of one range at a time.
+/// The slots of the current range that remain to be fetched.
 struct Queue {
     range: Option<Arc<Range>>,
     /// The first slot of the next range.
     next: u64,
     slots: VecDeque<(u64, Option<SlotChunk>)>,
-    /// As of which change of who takes part they are in order.
+    /// The value of `FileSources::changes` when `slots` was last ordered.
     changes: u64,
 }
 
-/// A slot that is to be read, with room for its bytes.
+/// A slot to read, with its share of the download budget.
 pub(crate) struct Job {
     pub(crate) slot: u64,
     chunk: Option<SlotChunk>,
@@ -84,16 +84,16 @@ pub(crate) struct Job {
     room: Option<OwnedSemaphorePermit>,
 }
 
-/// A slot that was read; none for a hole.
+/// A decrypted slot. `plaintext` is `None` for a hole.
 pub(crate) struct Opened {
     pub(crate) slot: u64,
     pub(crate) plaintext: Option<Plaintext>,
-    /// Given back when the plaintext is done with.
+    /// Released when the plaintext is dropped.
     _room: Option<OwnedSemaphorePermit>,
 }
 
 impl Content {
-    /// Opens a verified version of a found file.
+    /// Decrypts the metadata of a verified version.
     pub(crate) fn open(
         session: &Session,
         found: &Found,
@@ -118,13 +118,13 @@ impl Content {
         })
     }
 
-    /// The current version of a found file, with the slots that came along.
+    /// Opens a file's current version, with any slots that the lookup returned.
     pub(crate) fn current(
         session: &Session,
         found: &Found,
         path: &str,
     ) -> Result<Self, ClientError> {
-        // Of what is not shared with the user nothing else came along.
+        // Fail early: for an item that is not shared with the user, the response has nothing else.
         found.secret.keys()?;
         let head = found.head.as_ref();
         let head = head.ok_or_else(|| match found.kind() {
@@ -140,7 +140,7 @@ impl Content {
         Ok(content)
     }
 
-    /// The same version for a reader of its slots.
+    /// A copy without the inline content, for reading slots.
     pub(crate) fn without_inline(&self) -> Self {
         Self {
             inode: self.inode,
@@ -164,7 +164,7 @@ impl Content {
 }
 
 impl Range {
-    /// Reads slots out of manifest pages, each of which must be the one its parent names.
+    /// Reads slots from manifest pages, verifying each page against its parent's hash.
     fn read(
         head: &HeadLeaf,
         from: u64,
@@ -188,7 +188,7 @@ impl Range {
 }
 
 impl Session {
-    /// A version of a file by its number.
+    /// Opens a version of a file by its number.
     pub(crate) async fn version_of(
         &self,
         found: &Found,
@@ -221,14 +221,14 @@ impl Session {
         {
             return Ok(Arc::clone(first));
         }
-        // Ranges begin at a page, so that a ticket never names more chunks than it may.
+        // Align ranges to manifest pages, so that no ticket exceeds its chunk limit.
         let from = from - from % SMALL_FILE_SLOTS;
         let to = (from + SLOTS_PER_QUERY).min(content.head.slots);
         let answer = self.metadata.pages((content.inode, content.head.version), from, to).await?;
         Range::read(&content.head, from, to, &answer.pages, answer.ticket)
     }
 
-    /// The chunks from a slot on, as many as one question gives, and the slot after them.
+    /// Returns one query's worth of chunks starting at slot `from`, and the next slot to query.
     pub(crate) async fn chunks_of(
         &self,
         content: &Content,
@@ -239,7 +239,7 @@ impl Session {
         Ok((slots, range.to))
     }
 
-    /// A ticket for the chunks that [`Self::chunks_of`] gives for the same slot.
+    /// A read ticket for the chunks that [`Self::chunks_of`] returns for the same slot.
     pub(crate) async fn ticket_for(
         &self,
         content: &Content,
@@ -249,7 +249,7 @@ impl Session {
         self.ticket(content, &range, false).await
     }
 
-    /// The slots `from..to` in order, each with room for its bytes.
+    /// Yields read jobs for the slots `from..to` in order, reserving download budget for each.
     pub(crate) fn jobs(
         &self,
         content: Arc<Content>,
@@ -268,7 +268,7 @@ impl Session {
             };
             let chunk = range.chunk(slot);
             let room = match &chunk {
-                // The plaintext is held beside the sealed bytes for a moment.
+                // Plaintext and ciphertext are briefly in memory together.
                 Some(chunk) => {
                     Some(session.chunks().reserve_download(u64::from(chunk.length)).await?)
                 }
@@ -279,7 +279,7 @@ impl Session {
         })
     }
 
-    /// All slots, those first that other machines wait for.
+    /// Yields read jobs for all slots, starting with those that peers wait for.
     pub(crate) fn jobs_together(
         &self,
         content: Arc<Content>,
@@ -316,7 +316,7 @@ impl Session {
         })
     }
 
-    /// Fetches, checks and opens one slot, and does `with` it on the same core.
+    /// Fetches, verifies and decrypts one slot, then runs `consume` on the same worker thread.
     pub(crate) async fn open_slot<T: Send + 'static>(
         &self,
         content: Arc<Content>,
@@ -355,7 +355,7 @@ impl Session {
         });
         let opened = match opened.await? {
             Ok(opened) => opened?,
-            // One holder gave something else. Another may have it.
+            // One holder returned a corrupt chunk. Try another.
             Err((open, check)) => {
                 match (peer, &content.sources) {
                     (Some(peer), Some(sources)) => sources.lied(peer),
@@ -372,7 +372,7 @@ impl Session {
         Ok(Some((opened, job.room)))
     }
 
-    /// Fetches and decrypts one slot of a range; none for a hole.
+    /// Fetches and decrypts one slot of a range. `None` for a hole.
     pub(crate) async fn read_slot(
         &self,
         content: Arc<Content>,
@@ -386,7 +386,7 @@ impl Session {
         Ok(opened.map(|(plaintext, _)| plaintext))
     }
 
-    /// Whether bytes that are there are those of a slot: sealed once more, they give its chunk.
+    /// Whether local bytes equal a slot's content: re-encrypting them must produce the slot's chunk ID.
     pub(crate) async fn is_slot(
         &self,
         content: &Arc<Content>,
@@ -404,7 +404,7 @@ impl Session {
         self.compute(is_same).await?
     }
 
-    /// The chunk from this machine or another one, if one has it.
+    /// Fetches a chunk from the local cache or a peer, if either has it.
     async fn fetch_near(
         &self,
         content: &Content,
@@ -450,7 +450,7 @@ impl Session {
         }
     }
 
-    /// The ticket of a range, asked for anew when it is old or was refused.
+    /// The range's read ticket, refreshed if it is old or was rejected.
     async fn ticket(
         &self,
         content: &Content,
@@ -473,8 +473,7 @@ impl Session {
     }
 }
 
-/// Checks the length of an opened slot and drops its padding. A slot inside the file is full; only the
-/// last one may be padded.
+/// Checks a decrypted slot's length and strips its padding. Only the last slot may be partial or padded.
 fn fit(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), ClientError> {
     let belongs = usize::try_from(content.slot_bytes(slot)).unwrap_or(usize::MAX);
     let last = slot + 1 == content.head.slots;
@@ -490,16 +489,16 @@ fn fit(content: &Content, slot: u64, plaintext: &mut Plaintext) -> Result<(), Cl
     Ok(())
 }
 
-/// Reads a version front to back, a bounded number of bytes ahead.
+/// A sequential reader of one version, with bounded read-ahead.
 pub struct FileReader {
     session: Session,
     content: Arc<Content>,
     from: u64,
     to: u64,
     at: u64,
-    /// How much is read ahead at most, but for one slot.
+    /// The read-ahead limit. At least one slot is always read.
     ahead_bytes: u64,
-    /// What was read ahead, from `at` on.
+    /// The read-ahead stream, starting at `at`.
     opened: Option<BoxStream<'static, Result<Opened, ClientError>>>,
     /// The path whose download is counted when the end of the file is reached.
     download_of: Option<RemotePath>,
@@ -515,20 +514,20 @@ impl FileReader {
         Self { session, content, from, to, at: from, ahead_bytes, opened: None, download_of: None }
     }
 
-    /// Sets the path that counts as downloaded, if it is published, once the end of the file was read.
+    /// Sets the path whose download counter is incremented at the end of the file, if it is published.
     #[must_use]
     pub fn with_download_of(self, path: Option<&RemotePath>) -> Self {
         Self { download_of: path.filter(|_| self.to == self.content.length).cloned(), ..self }
     }
 
-    /// Reads no more ahead than so many bytes, or one slot. What is read ahead takes room from others of the session,
-    /// as long as the reader does not come for it.
+    /// Limits read-ahead to `bytes`, or one slot if that is more. Unconsumed read-ahead holds budget that the session's
+    /// other readers share.
     #[must_use]
     pub fn with_read_ahead(self, bytes: u64) -> Self {
         Self { ahead_bytes: bytes, ..self }
     }
 
-    /// Reads ahead from where the reader is.
+    /// Starts reading ahead from the current position.
     fn ahead(&self) -> BoxStream<'static, Result<Opened, ClientError>> {
         let class = self.content.head.class.bytes();
         let (first, end) = (self.at / class, self.to.div_ceil(class));
@@ -549,8 +548,8 @@ impl FileReader {
             .boxed()
     }
 
-    /// Gives back what was read ahead, and its room in the session's budget; the next call of [`Self::next`]
-    /// reads it again. For readers that wait for something else.
+    /// Drops the read-ahead and releases its budget. The next call to [`Self::next`] fetches it again. Call this before
+    /// waiting for something else.
     pub fn pause(&mut self) {
         self.opened = None;
     }
@@ -560,18 +559,16 @@ impl FileReader {
         self.content.length
     }
 
-    /// The version's number.
     pub fn version(&self) -> u64 {
         self.content.number
     }
 
-    /// When its content was last changed, in nanoseconds since the Unix epoch.
+    /// The modification time, in nanoseconds since the Unix epoch.
     pub fn mtime_ns(&self) -> i64 {
         self.content.mtime_ns
     }
 
-    /// The next piece, of at most one slot; none at the end. After an error there is nothing more to
-    /// be had.
+    /// Returns the next piece, at most one slot, or `None` at the end. The reader is unusable after an error.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Plaintext>, ClientError> {
         if self.at >= self.to {

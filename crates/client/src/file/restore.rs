@@ -1,5 +1,5 @@
-//! Bringing one thing back that a path has held: an older version, what was removed, or what gave its name to something
-//! else. What stands in its place goes to the trash, in the same step.
+//! Restores one item from a path's history: a previous version, or a removed or replaced item. Whatever occupies the
+//! path moves to the trash in the same op.
 
 mod plan;
 
@@ -29,7 +29,7 @@ use crate::util::boxed;
 /// A file or directory that was restored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Its state now.
+    /// Its state after the restore.
     pub stat: Stat,
     /// Who lost or regained access.
     pub access: Vec<AccessEffect>,
@@ -39,20 +39,21 @@ pub struct Restored {
     pub removed: Vec<RemotePath>,
 }
 
-/// What is to be restored.
+/// The item to restore.
 struct Item {
     /// The directory it was in.
     parent: Arc<Directory>,
     /// The name it had there.
     found: Found,
-    /// Which of its own versions; none: the one it had last.
+    /// The version in the inode's own numbering. `None` for its last one.
     version: Option<u64>,
-    /// How that is called.
+    /// How errors refer to the item.
     shown: String,
 }
 
 impl Session {
-    /// As [`Self::restore`], only in the place of what was seen there; an empty name: of nothing.
+    /// Like [`Self::restore`], but only if the destination has the etag `if_etag`. An empty etag requires that it does
+    /// not exist.
     #[boxed]
     pub async fn restore_if(
         &self,
@@ -97,7 +98,7 @@ impl Session {
         Ok(plan.effects)
     }
 
-    /// Brings back what a path has held, there or under another path. What is in its place goes to the trash.
+    /// Restores an item from the history of `path` to `to`. An existing item at `to` moves to the trash.
     #[boxed]
     pub async fn restore(
         &self,
@@ -108,13 +109,13 @@ impl Session {
         self.restore_if(path, which, to, None).await.map(|restored| restored.stat)
     }
 
-    /// Restores what was removed under a name, also from a directory that was removed or replaced since.
+    /// Restores the item last removed from a path, even if its directory has since been removed or replaced.
     #[boxed]
     pub async fn undelete(&self, path: &RemotePath) -> Result<Vec<AccessEffect>, ClientError> {
         if !self.keeps_history().await? {
             return names::undelete(self, path).await.map(|()| Vec::new());
         }
-        // Not in the place of what somebody makes there meanwhile.
+        // The empty etag protects an item created at the path concurrently.
         self.restore_if(path, Which::Last, path, Some("")).await.map(|restored| restored.access)
     }
 
@@ -138,7 +139,7 @@ impl Session {
                 if period.gone.is_none() {
                     return Err(ClientError::Exists { what: path.to_string() });
                 }
-                // Where it was moved to, it may have got others.
+                // A moved file may have gained versions at its new path.
                 let version = self.version_when_gone(path, &period).await?;
                 Item { parent: period.parent, found: period.found, version, shown }
             }
@@ -148,7 +149,7 @@ impl Session {
                 Item { parent: period.parent, found: period.found, version, shown }
             }
             Which::Revision(revision) => {
-                // The trash names a row by its present path and the revision at which it was removed.
+                // A trash row is identified by its current path and the revision of its removal.
                 let is_row = |period: &Period| {
                     period.to == Some(revision)
                         && period
@@ -172,7 +173,8 @@ impl Session {
                         let version = found.head.as_ref().map(|head| head.leaf.version);
                         Item { parent, found, version, shown }
                     }
-                    // Versions are listed with when they were written, which may be before the path led to them.
+                    // Versions are listed with the revision that wrote them, which may precede the file's arrival at
+                    // this path.
                     Err(ClientError::NotFound { .. }) => {
                         let (period, version) = self.version_written_at(path, revision).await?;
                         Item { parent: period.parent, found: period.found, version, shown }
@@ -193,7 +195,7 @@ impl Session {
         if version.is_none() && period.found.file_keys().is_some() {
             return Err(ClientError::Purged);
         }
-        // A file that lives on may have lost just that version.
+        // A file that still exists elsewhere may have had just that version purged.
         let has_moved = version.is_some() && period.gone.is_some_and(|gone| gone.how == How::Moved);
         if let Some(left) = period.to.filter(|_| has_moved)
             && let Err(error) = self.found_at(path, left).await
@@ -206,7 +208,7 @@ impl Session {
         Ok(version)
     }
 
-    /// What a path led to at a revision, and the directory it was in.
+    /// The item at a path as of a revision, and its parent directory.
     async fn found_at(
         &self,
         path: &RemotePath,
@@ -217,7 +219,7 @@ impl Session {
         Ok((Arc::clone(&located.parent), located.live(path)?))
     }
 
-    /// Links the item under `to` unless it is there, then makes its version the current one.
+    /// Links the item at `to` if needed, then makes the wanted version current.
     async fn put_back(
         &self,
         item: &Item,
@@ -245,7 +247,7 @@ impl Session {
                         Err(rejection) => rejection,
                     }
                 }
-                // Another user took it away again.
+                // Another user has removed it again.
                 None if is_linked => return Ok(()),
                 None => {
                     let source = self.metadata.current(&item.parent, &item.found).await?;
@@ -277,7 +279,7 @@ impl Session {
         }
     }
 
-    /// Copies one version of a file, which itself stays where it is.
+    /// Restores one version by copying it. The original file stays where it is.
     async fn copy_back(
         &self,
         found: &Found,
@@ -300,7 +302,7 @@ impl Session {
         }
     }
 
-    /// A version of a file, removed or not; 0: the current one.
+    /// The head leaf of a version, even if the file was removed. Version 0 is the current one.
     async fn version_leaf(
         &self,
         item: &Item,
@@ -311,7 +313,7 @@ impl Session {
     }
 }
 
-/// The op that makes an older version of a file its next one. Nothing is encrypted again.
+/// Builds the op that makes a previous version the file's new head, without re-encryption.
 pub(crate) fn restoring(
     file: &Found,
     then: &Checked<HeadLeaf>,

@@ -1,8 +1,8 @@
-//! Putting one file: cut into slots, sealed, stored on two nodes, and then named by one signed op. The
-//! version exists from the moment that op is applied; before it there are only chunks that nobody
-//! names, and after some time nobody keeps.
+//! Uploads one file: splits it into slots, encrypts them, stores each chunk on two nodes, and commits one signed op.
+//! The version exists once that op is applied. Until then the chunks are unreferenced, and are garbage collected when
+//! their receipts expire.
 //!
-//! [`Session::put_content`] is the story; what it calls is below it in the order of the calls.
+//! Start reading at [`Session::put_content`]. Its helpers follow in call order.
 
 mod goal;
 mod named;
@@ -53,34 +53,33 @@ use crate::metadata::inode::attrs_and_head;
 use crate::namespace::effects::is_restricted;
 use crate::session::Session;
 
-/// Slots of one file under way at a time; their bytes are bounded by the session's budget.
-/// For a new file of this size it is asked first whether it fits into the quota.
+/// New files of at least this size are checked against the quota before the upload starts.
 const ASKED_BYTES_MIN: u64 = 4 << 20;
 const SLOTS_IN_FLIGHT: usize = 256;
-/// A part of a large file: what one op changes at most.
+/// Large files are staged in parts of this many slots, the most that one op can change.
 const PART_SLOTS: u64 = CHANGES_MAX as u64;
-/// Permission bits of a new file where nothing else is known.
+/// Default mode of a new file.
 const FILE_MODE: u32 = 0o644;
 
-/// Where a file is put, and what stands there now.
+/// The destination of an upload.
 pub(crate) struct Target<'a> {
     pub(crate) parent: Arc<Directory>,
     pub(crate) name: &'a FileName,
-    /// What stands under the name, live or not.
+    /// The existing entry or tombstone at the name.
     pub(crate) found: Option<Found>,
-    /// Its remote path.
+    /// The remote path.
     pub(crate) path: &'a str,
 }
 
 impl Target<'_> {
-    /// Its path, and the session in which that path stays in its directory.
+    /// The parsed path, and a session in which it always resolves to this parent directory.
     fn pinned(&self, session: &Session) -> Result<(Session, RemotePath), ClientError> {
         let path = remote_path(self.path)?;
         Ok((session.within_parent(&path, &self.parent), path))
     }
 }
 
-/// What is put.
+/// The content to upload, with its attributes and preconditions.
 #[derive(Clone)]
 pub(crate) struct NewContent<'a> {
     pub(crate) kind: Kind,
@@ -88,15 +87,15 @@ pub(crate) struct NewContent<'a> {
     pub(crate) mode: Option<u32>,
     pub(crate) xattrs: Option<Xattrs>,
     pub(crate) mtime_ns: i64,
-    /// Whether the caller said the time, so that another one is another content.
+    /// Whether the caller set the mtime. If so, a different mtime counts as different content.
     pub(crate) mtime_given: bool,
     pub(crate) class: Option<ChunkClass>,
     pub(crate) if_version: Option<u64>,
     pub(crate) if_etag: Option<String>,
-    /// What the caller calls this put; the same put again gets the first answer.
+    /// Idempotency key: a retry returns the original result.
     pub(crate) named: Option<WriteId>,
     pub(crate) write: WriteId,
-    /// Whether chunks of this write may be stored already.
+    /// Whether chunks of this write may already be stored.
     pub(crate) resumed: bool,
     /// For a stream, which cannot be encrypted again: a new file's key and inode derive from this secret instead of the directory's,
     /// so that they stay valid if a user is revoked during the upload.
@@ -111,13 +110,13 @@ impl NewContent<'_> {
         self.seed.as_deref().unwrap_or(&parent.secret)
     }
 
-    /// Whether it is put only in the place of what the caller has seen.
+    /// Whether the write has a version or etag precondition.
     fn is_guarded(&self) -> bool {
         self.if_version.is_some() || self.if_etag.is_some()
     }
 }
 
-/// A file that was put.
+/// The result of a committed upload.
 #[derive(Clone)]
 pub(crate) struct Committed {
     pub(crate) version: u64,
@@ -126,8 +125,8 @@ pub(crate) struct Committed {
 }
 
 impl Session {
-    /// Puts a local file, and takes up an earlier attempt that was interrupted. Its content is read
-    /// once; a file that is written to meanwhile is put as it was read.
+    /// Uploads a local file, resuming an interrupted attempt. The content is read once, so a file that is modified
+    /// meanwhile is stored as it was read.
     #[boxed]
     pub async fn put_file(
         &self,
@@ -168,7 +167,7 @@ impl Session {
         };
         let mut done = put(upload.write, upload.resumed, source.clone()).await;
         if upload.resumed && matches!(done, Err(ClientError::SourceChanged { .. })) {
-            // What was staged is not a part of this content, whatever its length and time say.
+            // The staged parts do not match this content, although its length and mtime do. Start again.
             upload = blocking(move || upload.renew(stamp).map(|()| upload)).await?;
             done = put(upload.write, false, source).await;
         }
@@ -178,7 +177,7 @@ impl Session {
         done
     }
 
-    /// Puts what a reader gives. `name` is what it is called in messages.
+    /// Uploads from a reader. `name` identifies it in errors.
     #[boxed]
     pub async fn put(
         &self,
@@ -193,8 +192,8 @@ impl Session {
             .await
     }
 
-    /// Puts bytes that are there already. With a write id the same put is made once: again, it is
-    /// answered with the version it made, as long as that is the current one.
+    /// Uploads bytes from memory. With a write ID the upload is idempotent: a retry returns the version that it
+    /// created, while that version is current.
     #[boxed]
     pub async fn put_bytes(
         &self,
@@ -207,8 +206,7 @@ impl Session {
             .await
     }
 
-    /// Puts pieces as they come. The file is there once the stream has ended well; if it fails, nothing
-    /// has happened.
+    /// Uploads an async stream. The file is committed only if the stream ends without an error.
     #[boxed]
     pub async fn put_pieces(
         &self,
@@ -219,7 +217,7 @@ impl Session {
         self.put_source(Kind::File, Source::pieces(pieces), remote, options, false, &Silent).await
     }
 
-    /// Puts content as a file or symlink.
+    /// Uploads content as a file or symlink.
     pub(crate) async fn put_source(
         &self,
         kind: Kind,
@@ -273,22 +271,22 @@ impl Session {
         Ok(Report { version, length, etag, transfer: tally.transfer() })
     }
 
-    /// Puts content under a name: a new file, or a new version of the one that is there.
+    /// Uploads and commits content as a new file, or as a new version of the existing one. Retries after conflicts.
     pub(crate) async fn put_content(
         &self,
         mut target: Target<'_>,
         mut content: NewContent<'_>,
     ) -> Result<Committed, ClientError> {
         let mut uploaded: Option<Uploaded> = None;
-        // Why it is not known whether all that was stored is still there.
+        // The error of a renewal that could not confirm that the chunks still exist.
         let mut unsure: Option<ClientError> = None;
         let mut attempts = self.attempts(target.path);
         let (mut sealed_anew, mut is_elsewhere) = (false, false);
-        // The generation of the directory's key with which the key of a stream was first sent.
+        // The directory key generation under which a stream's file key was first sent.
         let mut sent_under = None;
         let mut request = NamedRequest::of(content.named);
         let revision = self.begin_change();
-        // Content for a restricted file goes to no other file that takes its name.
+        // Content meant for a restricted file must not go to another file that takes its name.
         let restricted = target.found.as_ref().filter(|found| found.is_live());
         let restricted =
             restricted.filter(|it| is_restricted(it.inode(), &it.vault)).map(Found::inode);
@@ -320,12 +318,12 @@ impl Session {
             }
             let mut current = match uploaded.take() {
                 Some(current) if current.inode == goal.inode() => current,
-                // Nothing of it is sealed yet.
+                // Inline content is not encrypted yet, so it can go to any inode.
                 Some(current) if current.inline.is_some() => {
                     Uploaded { inode: goal.inode(), ..current }
                 }
                 Some(mut lost) if !content.source.is_repeatable() => {
-                    // The winner's file has another key, and the source cannot be sealed again.
+                    // The winning file has a different key, and the source cannot be re-encrypted.
                     self.renew_if_due(&mut lost.promise, &lost.changes, lost.found).await?;
                     return self.take_name(&target, &content, lost).await;
                 }
@@ -366,35 +364,35 @@ impl Session {
                 Err(Rejection::Conflict { .. }) if content.is_guarded() => {
                     return Err(ClientError::Conflict { what: target.path.to_owned() });
                 }
-                // Somebody was faster: look again. What is stored is still good for the same inode.
+                // A concurrent write won: repeat the lookup. The stored chunks stay valid for the same inode.
                 Err(Rejection::Conflict { .. }) => uploaded = Some(current),
-                // The file is gone, though perhaps another one has its name.
+                // The file was removed, and another may have taken its name.
                 Err(Rejection::NotFound) if matches!(goal, Goal::Existing(_)) => {
                     uploaded = Some(current);
                 }
-                // The inode id of this write is in use: the same upload went elsewhere meanwhile.
+                // This write's inode ID is taken: the same upload was committed at another path.
                 Err(Rejection::InodeExists) if content.source.is_repeatable() => {
                     content.write = write_id();
                     content.resumed = false;
                 }
-                // Somebody claimed a chunk before its file had it. Under another write id all chunks are others.
+                // Another file has claimed one of the chunk IDs. A new write ID changes them all.
                 Err(Rejection::Manifest) if content.source.is_repeatable() && !sealed_anew => {
                     sealed_anew = true;
                     content.write = write_id();
                     content.resumed = false;
                 }
-                // Too slow: ask for new receipts, and send again only what is gone.
+                // The receipts expired: renew them, and resend only missing chunks.
                 Err(rejection @ Rejection::ReceiptsExpired) => {
                     match self.renew(&mut current.promise, &current.changes, current.found).await {
                         Ok(true) => uploaded = Some(current),
                         Err(error) if !error.is_temporary() => return Err(error),
                         _ if content.source.is_repeatable() => content.resumed = true,
                         Ok(false) => return Err(ClientError::rejected(rejection, target.path)),
-                        // It may all be there: whoever did not answer is asked again.
+                        // The chunks may all still exist: retry the nodes that did not respond.
                         Err(error) => (uploaded, unsure) = (Some(current), Some(error)),
                     }
                 }
-                // Access has changed. The content is encrypted again under the new key, unless it came from a stream.
+                // Access has changed. Re-encrypt the content under the new key, unless it came from a stream.
                 Err(rejection @ (Rejection::AccessChanged | Rejection::KeysStale)) => {
                     if current.inline.is_some() || !content.source.is_repeatable() {
                         uploaded = Some(current);
@@ -412,7 +410,7 @@ impl Session {
         }
     }
 
-    /// A resumed write that was committed after all, its answer lost: the current version is its own.
+    /// Detects a resumed write that was already committed but whose response was lost.
     fn is_done(
         &self,
         target: &Target<'_>,
@@ -438,7 +436,7 @@ impl Session {
         }
     }
 
-    /// Stores the content under the goal's key, all of it, and stages all but the last part.
+    /// Encrypts and stores all content under the target file's key, and stages all parts but the last.
     async fn upload(
         &self,
         target: &Target<'_>,
@@ -458,7 +456,7 @@ impl Session {
             class,
             vault: Arc::clone(goal.vault(target)),
         });
-        // A stream shows whether it is short when its first slot is read.
+        // Reading the first slot shows whether a stream is short enough to be inline.
         let class_bytes = class_bytes(class);
         let first = match content.source.length() {
             Some(length) if length > inline_max => None,
@@ -528,8 +526,8 @@ impl Session {
         })
     }
 
-    /// Refuses a new file that does not fit into the quota, before anything of it is sent. Of a file that is there nobody knows
-    /// how much is new.
+    /// Rejects a new file that exceeds the quota before any data is sent. Overwrites are not checked, because the
+    /// amount of new data is unknown.
     async fn fits_quota(&self, path: &str, length: Option<u64>) -> Result<(), ClientError> {
         let Some(length) = length.filter(|length| *length >= ASKED_BYTES_MIN) else {
             return Ok(());
@@ -538,7 +536,7 @@ impl Session {
         if home.as_ref() != Some(self.name()) {
             return Ok(());
         }
-        // Where that is not known, the members refuse it in the end.
+        // If usage is unavailable, the members still enforce the quota at commit.
         let Ok(usage) = self.usage().await else { return Ok(()) };
         let fits = |quota: u64| usage.used_bytes.saturating_add(length) <= quota;
         if usage.quota_bytes.is_none_or(fits) {
@@ -548,7 +546,7 @@ impl Session {
         }
     }
 
-    /// The slots of a source, front to back, each with room for its bytes.
+    /// Reads a source's slots in order, reserving upload budget for each.
     fn read_slots(
         &self,
         source: Source,
@@ -566,7 +564,7 @@ impl Session {
             let left = reader.source.length().map_or(u64::MAX, |length| length - offset);
             let mut bytes = reader.first.take();
             if bytes.is_none() && matches!(reader.source, Source::Pieces(_)) {
-                // They come when their sender likes. Room that was taken before would be kept from others till then.
+                // A stream may stall, so read before reserving budget that other uploads need.
                 bytes = Some(reader.source.read_off(offset, class_bytes(class)).await?);
             }
             let previous = match &mut reader.previous {
@@ -588,7 +586,7 @@ impl Session {
         })
     }
 
-    /// Seals one slot and stores it.
+    /// Encrypts and stores one slot.
     async fn store_slot(
         &self,
         seal: &Arc<Seal>,
@@ -616,7 +614,7 @@ impl Session {
             })
             .await?;
         }
-        // What a partial version names is kept; only its id is needed here.
+        // A staged version keeps its chunks alive, so only the ID is needed.
         let keep_until = if slot < staged_slots {
             content.tally.chunk(false, 0);
             None
@@ -632,7 +630,7 @@ impl Session {
         Ok(StoredSlot { slot, length, entry: Some(Slot::Chunk(entry)), keep_until, is_random })
     }
 
-    /// What an earlier attempt of a resumed write has staged.
+    /// Loads the parts that an earlier attempt of a resumed write has staged.
     async fn staging(
         &self,
         target: &Target<'_>,
@@ -658,7 +656,7 @@ impl Session {
         Ok(staging)
     }
 
-    /// Ends a part: all slots before `slots` go into the partial version.
+    /// Ends a part: adds all slots before `slots` to the staged version.
     async fn stage(
         &self,
         staging: &mut Staging,
@@ -696,7 +694,7 @@ impl Session {
         let slot_bytes = changes.len() * SLOT_CHANGE_BYTES;
         content.tally.slot_changes(u64::try_from(slot_bytes).unwrap_or(u64::MAX));
         let (mut vault, mut is_renewed) = (Arc::clone(&seal.vault), false);
-        // The put may hold the queue of its own path.
+        // Use a separate conflict queue, because the upload may already hold the one for its path.
         let mut attempts = crate::util::conflict::ConflictQueues::default().attempts(target.path);
         loop {
             let op = Op::Stage { staged: staged.clone(), base, receipts_until: promise.until() };
@@ -723,8 +721,8 @@ impl Session {
         Ok(())
     }
 
-    /// Gives the name to a file that was made from a stream and lost its race: it is created beside
-    /// the winner and takes its place, as a rename over it does.
+    /// Commits a streamed file that lost the race for its name: creates it under a temporary name and renames it over
+    /// the winner.
     async fn take_name(
         &self,
         target: &Target<'_>,
@@ -776,12 +774,12 @@ impl Session {
     }
 }
 
-/// The path that is shown, as one that can be followed.
+/// Parses a displayed path.
 pub(crate) fn remote_path(shown: &str) -> Result<RemotePath, ClientError> {
     shown.parse().map_err(|why| ClientError::InvalidName { name: shown.to_owned(), why })
 }
 
-/// Content that is stored and waits for the op that names it.
+/// Content that is stored but not yet committed.
 struct Uploaded {
     inode: InodeId,
     length: u64,
@@ -791,10 +789,10 @@ struct Uploaded {
     root: coffer_model::manifest::Root,
     slots: u64,
     changes: Vec<(u64, Slot)>,
-    /// Slots before this one were named by an earlier attempt.
+    /// Slots before this one were staged by an earlier attempt.
     found: u64,
     promise: Promise,
-    /// What this machine keeps of it for others.
+    /// The chunks cached locally for peers.
     kept: Option<(Arc<ChunkCache>, Vec<ChunkId>)>,
     /// Whether the plaintext looks encrypted.
     is_random: bool,
@@ -819,17 +817,17 @@ impl Uploaded {
     }
 }
 
-/// What an upload has gathered of the part it is in.
+/// An upload's state within its current part.
 struct Staging {
     manifest: Manifest,
     changes: Vec<(u64, Slot)>,
     promise: Promise,
     length: u64,
-    /// What the first part is applied to.
+    /// The base version of the first part.
     first_base: Base,
-    /// The partial version's leaf.
+    /// The hash of the staged version's leaf.
     leaf: Option<LeafHash>,
-    /// How many slots an earlier attempt has staged, and to which root they led.
+    /// The number of slots that an earlier attempt staged, and their manifest root.
     found: u64,
     found_root: coffer_model::manifest::Root,
 }
@@ -859,7 +857,7 @@ impl Staging {
     }
 }
 
-/// The earlier of two times, where there are two.
+/// The earlier of two optional times.
 pub(crate) fn earliest(one: Option<LogTime>, other: Option<LogTime>) -> Option<LogTime> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -875,7 +873,7 @@ struct Reader {
     ended: bool,
 }
 
-/// One slot's plaintext, with room for its bytes.
+/// One slot's plaintext, with its share of the upload budget.
 struct Part {
     slot: u64,
     bytes: Vec<u8>,
@@ -883,18 +881,18 @@ struct Part {
     room: OwnedSemaphorePermit,
 }
 
-/// One slot that is stored, or is a hole.
+/// A stored slot or a hole.
 struct StoredSlot {
     slot: u64,
     length: u64,
-    /// None if the slot is a hole, and replaces no chunk.
+    /// `None` for a hole that replaces no chunk.
     entry: Option<Slot>,
     keep_until: Option<LogTime>,
     /// Whether it is the first slot, and its plaintext looks encrypted.
     is_random: bool,
 }
 
-/// Extended attributes as callers name them.
+/// Converts extended attributes to name-value pairs.
 pub(crate) fn listed(xattrs: &Xattrs) -> Vec<(Vec<u8>, Vec<u8>)> {
     xattrs.iter().map(|(name, value)| (name.to_vec(), value.to_vec())).collect()
 }
@@ -907,7 +905,7 @@ fn attributes_of(listed: &[(Vec<u8>, Vec<u8>)]) -> Result<Xattrs, ClientError> {
     Ok(xattrs)
 }
 
-/// The time of a local file's last change, as files have it.
+/// A local file's mtime in nanoseconds since the Unix epoch.
 pub(crate) fn mtime_ns(found: &std::fs::Metadata) -> i64 {
     found.mtime().saturating_mul(1_000_000_000).saturating_add(found.mtime_nsec())
 }
@@ -916,7 +914,7 @@ fn source_changed(path: &str) -> ClientError {
     ClientError::SourceChanged { path: path.into() }
 }
 
-/// Runs file work off the event loop.
+/// Runs blocking file I/O off the async runtime.
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ClientError> + Send + 'static,
 ) -> Result<T, ClientError> {

@@ -1,4 +1,4 @@
-//! Moments: a session that reads what there was.
+//! Point-in-time reads: sessions that read an earlier revision.
 
 use coffer_model::name::RemotePath;
 use coffer_model::time::LogTime;
@@ -7,18 +7,15 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A moment that can be read, by its time or as the cluster counts.
+/// A point in history, by time or by revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Moment {
-    /// What there was at this time.
     Time(LogTime),
-    /// What there was at this revision.
     Revision(u64),
 }
 
 impl Session {
-    /// The same session as it would have been at another moment: whatever it reads was there then. Nothing can be
-    /// changed through it.
+    /// A read-only session that sees the cluster as it was at `moment`.
     #[boxed]
     pub async fn as_of(&self, moment: Moment) -> Result<Session, ClientError> {
         let time = match moment {
@@ -49,9 +46,9 @@ impl Session {
         Ok(self.at_revision(at))
     }
 
-    /// The same session, to which the present stands still: what is moved or removed while it goes through a tree is
-    /// found where it was. Where the cluster keeps no history yet, or the path is there for the user only because everybody may
-    /// read it, which shows the present only, it is the session itself.
+    /// A session fixed at the current revision, so that a tree walk is unaffected by concurrent moves and removals.
+    /// Returns this session unchanged if the cluster keeps no history yet, or if the user has only public access to the
+    /// path, which excludes history.
     #[boxed]
     pub async fn snapshot(&self, path: &RemotePath) -> Result<Self, ClientError> {
         if self.metadata.at() > 0 || self.metadata.is_public(path).await? {
@@ -64,7 +61,7 @@ impl Session {
     }
 }
 
-/// The first revision that can be read as a whole; 0 where the cluster keeps no history yet.
+/// The earliest revision that is fully readable, or 0 if the cluster keeps no history yet.
 pub(crate) async fn history_since(session: &Session) -> Result<u64, ClientError> {
     Ok(session.metadata.revisions_at(u64::MAX).await?.first)
 }

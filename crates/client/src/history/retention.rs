@@ -1,4 +1,5 @@
-//! Retention rules and purge requests. Both remove history, so they are signed by the identity key, which takes the password.
+//! Retention rules and purge requests. Both remove history, so they are signed with the identity key, which requires
+//! the password.
 
 use coffer_crypto::sign::IdentityKey;
 use coffer_model::bundle::Author;
@@ -33,24 +34,22 @@ pub struct Retention {
 pub struct DirectoryRule {
     /// The directory, or the restricted folder around it that the user cannot open.
     pub path: RemotePath,
-    /// What it keeps.
     pub rule: RetentionRule,
     /// When it takes or took effect.
     pub effective: LogTime,
-    /// Who set it.
+    /// The user who set the rule.
     pub author: PrincipalId,
 }
 
 /// A purge that was requested and has not finished.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PendingPurge {
-    /// Whose history it removes, or the restricted folder around that which the user cannot open.
+    /// The path whose history is purged, or the enclosing restricted folder if the user cannot open it.
     pub path: RemotePath,
-    /// Which parts it removes.
     pub parts: PurgeParts,
-    /// When it starts.
+    /// When the purge starts.
     pub effective: LogTime,
-    /// Who requested it.
+    /// The user who requested the purge.
     pub author: PrincipalId,
     target: PurgeTarget,
 }
@@ -154,7 +153,7 @@ impl Session {
         Ok(retention)
     }
 
-    /// What a purge of a path applies to. The path's directory must exist; the item itself may be deleted.
+    /// Resolves a path to a purge target. The parent directory must exist; the item itself may be deleted.
     pub(super) async fn purge_target(&self, path: &RemotePath) -> Result<PurgeTarget, ClientError> {
         home_of(path)?;
         match self.place(path, nothing()).await? {
@@ -172,7 +171,7 @@ impl Session {
         }
     }
 
-    /// None if the target was purged, or is hidden from the user.
+    /// The path of a purge target. `None` if it was purged or is hidden from the user.
     async fn path_of_target(
         &self,
         home: InodeId,
@@ -220,7 +219,7 @@ impl Session {
         Ok(connection.clock.now().plus_ms(hold_ms))
     }
 
-    /// How long a purge request or a changed rule waits.
+    /// The hold: how long a purge request or a changed rule waits before it takes effect.
     #[boxed]
     pub async fn purge_hold_ms(&self) -> Result<u64, ClientError> {
         let what = || {

@@ -1,4 +1,4 @@
-//! How much of the quota history takes. Like usage, this is the server's word.
+//! Measures the quota that history uses. Like usage, the figures come from the server and are unverified.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::AddAssign;
@@ -18,7 +18,7 @@ use crate::util::boxed;
 
 /// Queries in flight.
 const IN_FLIGHT: usize = 32;
-/// Directories that are remembered, about 200 MiB.
+/// Maximum directories tracked, which takes about 200 MiB.
 const DIRECTORIES_MAX: usize = 2_000_000;
 
 /// Bytes that count towards the quota.
@@ -40,7 +40,6 @@ impl AddAssign for HistoryBytes {
 /// The history at and below a path.
 #[derive(Clone, Debug, Default)]
 pub struct HistorySize {
-    /// All of it.
     pub total: HistoryBytes,
     /// For each existing directory, the history of its files and of everything deleted from it.
     pub directories: HashMap<InodeId, HistoryBytes>,
@@ -58,7 +57,7 @@ impl Session {
     ) -> Result<HistorySize, ClientError> {
         let (began, target) = (Instant::now(), self.purge_target(path).await?);
         let (mut size, mut seen) = (HistorySize::default(), HashSet::from([target.directory]));
-        // A page to ask for, and the existing directory that it counts for.
+        // Each item is a page to request, and the existing directory that its bytes are attributed to.
         let mut pending = vec![(target, Bytes::new(), target.directory)];
         while !pending.is_empty() && seen.len() < DIRECTORIES_MAX && began.elapsed() < time_limit {
             let batch = pending.split_off(pending.len().saturating_sub(IN_FLIGHT));

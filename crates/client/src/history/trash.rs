@@ -1,4 +1,4 @@
-//! What was removed or replaced below a path, and until when it can be brought back.
+//! Lists the removed and replaced items below a path, and until when they can be restored.
 
 use std::sync::Arc;
 
@@ -14,12 +14,12 @@ use crate::util::boxed;
 use crate::session::Session;
 use crate::types::stat::TrashItem;
 
-/// Rows asked for at a time.
+/// Rows per page.
 const PAGE: u32 = 256;
-/// What the token of a page begins with; one of another listing is no token.
+/// Type tag of a page token, so that tokens of other listings are rejected.
 const TRASH_TOKEN: u8 = 4;
 
-/// Where a list goes on.
+/// The position at which a trash listing resumes.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct Token {
     since_ms: u64,
@@ -53,7 +53,7 @@ impl Session {
         Ok(items)
     }
 
-    /// One page of it.
+    /// One page of [`Self::trash`].
     #[boxed]
     pub async fn trash_page(
         &self,

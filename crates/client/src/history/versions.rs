@@ -1,5 +1,5 @@
-//! What a path has held: at each moment it led to at most one file or directory. The times for which it did are found
-//! name by name, since each directory on the way may have been another one earlier.
+//! The version history of a path. At any revision, a path refers to at most one inode. These periods are resolved one
+//! component at a time, because each ancestor may have been a different directory earlier.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,39 +21,39 @@ use crate::types::error::ClientError;
 use crate::types::stat::{Gone, How, VersionInfo};
 use crate::util::boxed;
 
-/// What the token of a page begins with; one of another listing is no token.
+/// Type tag of a page token, so that tokens of other listings are rejected.
 const VERSIONS_TOKEN: u8 = 3;
 
-/// Which of the things that a path has held.
+/// Selects an item from a path's history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Which {
-    /// The last one.
+    /// The most recent item.
     Last,
     /// The version with this number.
     Version(u64),
-    /// What it held at this revision.
+    /// The item at this revision.
     Revision(u64),
 }
 
-/// A time for which a path led to one file or directory.
+/// A range of revisions during which a path referred to one inode.
 #[derive(Clone)]
 pub(crate) struct Period {
-    /// The directory it was in.
+    /// The parent directory at the time.
     pub(crate) parent: Arc<Directory>,
-    /// The name as it was then.
+    /// The entry at the time.
     pub(crate) found: Found,
-    /// The first op that counts, and the one that ended it; none while it lasts.
+    /// The sequences of the ops that began and ended the period. `to` is `None` while it lasts.
     from: u64,
     pub(crate) to: Option<u64>,
-    /// Log time at which it began, as the server says.
+    /// The log time at which it began (unverified).
     since: LogTime,
     pub(crate) gone: Option<Gone>,
-    /// Whether all directories above are those of today, so that its versions have numbers.
+    /// Whether all ancestors are the path's current ones. Only then do its versions have numbers.
     is_numbered: bool,
 }
 
 impl Period {
-    /// Of a file that is shared by itself: what its name has held besides is not for the user.
+    /// The single period of a directly shared file. The user may not see other items that had its name.
     fn of_shared(located: Located, path: &RemotePath) -> Result<Self, ClientError> {
         let parent = Arc::clone(&located.parent);
         let (from, to, since, gone) = (0, None, LogTime::ZERO, None);
@@ -69,7 +69,7 @@ enum Scope {
     WithTrash,
 }
 
-/// A directory that a path led through, and when.
+/// An ancestor directory of a path, and the period during which it was one.
 struct Above {
     directory: Arc<Directory>,
     from: u64,
@@ -80,12 +80,13 @@ struct Above {
 }
 
 impl Session {
-    /// The times for which a path led somewhere, newest first.
+    /// The periods of a path, newest first.
     pub(crate) async fn periods(&self, path: &RemotePath) -> Result<Vec<Period>, ClientError> {
         self.periods_of(path, Scope::Path).await
     }
 
-    /// The same, with what was removed from its directory before that got its name: the trash lists it under this path.
+    /// Like [`Self::periods`], plus items removed from the directory before it got its name, which the trash lists
+    /// under this path.
     pub(crate) async fn periods_with_trash(
         &self,
         path: &RemotePath,
@@ -122,7 +123,8 @@ impl Session {
         if periods.is_empty() {
             return Err(ClientError::not_found(path));
         }
-        // What was replaced before names counted versions has the numbers of what came next: those stay with the newer one.
+        // A file replaced before versions were numbered per name has the same numbers as its successor. The successor
+        // keeps them.
         let mut newer: Option<(InodeId, u64)> = None;
         for period in periods.iter_mut().filter(|period| period.is_numbered) {
             let (inode, before) = (period.found.inode(), period.found.versions_before);
@@ -134,7 +136,7 @@ impl Session {
         Ok(periods)
     }
 
-    /// What a name held in each of these directories, while the path led there.
+    /// The periods of a name in each of these directories, limited to the time that the directory was on the path.
     async fn below(
         &self,
         above: &[Above],
@@ -151,7 +153,7 @@ impl Session {
                 .held(&above.directory, tag, if with_trash { 0 } else { above.from })
                 .await
             {
-                // It was purged, or moved out of the user's reach.
+                // The directory was purged, or moved where the user has no access.
                 Err(ClientError::NotFound { .. }) => continue,
                 Err(ClientError::Denied { .. }) if above.to.is_some() => continue,
                 held => held?,
@@ -234,7 +236,7 @@ impl Session {
         Ok((versions, next))
     }
 
-    /// All that a path has held, newest first: versions of files, and directories.
+    /// A path's full history, newest first: file versions and directories.
     #[boxed]
     pub async fn versions(&self, path: &RemotePath) -> Result<Vec<VersionInfo>, ClientError> {
         let mut page = self.versions_page(path, VERSIONS_PAGE, None).await?;
@@ -246,7 +248,7 @@ impl Session {
         Ok(versions)
     }
 
-    /// One page of what a path has held, newest first.
+    /// One page of [`Self::versions`].
     #[boxed]
     pub async fn versions_page(
         &self,
@@ -276,7 +278,7 @@ impl Session {
             token.map_or_else(Default::default, |token| (token.page_token, token.is_under_way));
         let mut items = Vec::new();
         for period in &periods[start..] {
-            // What came back to the path is listed once, with the newest time.
+            // An inode that returned to the path is listed once, under its latest period.
             if !seen.insert(period.found.inode()) && !is_under_way {
                 continue;
             }
@@ -290,9 +292,9 @@ impl Session {
                 let token = std::mem::take(&mut page_token);
                 let asked = self.versions_of(period, left, token, is_under_way).await;
                 let (versions, next) = match asked {
-                    // It was purged while we were on the way.
+                    // The file was purged during the listing.
                     Err(ClientError::NotFound { .. }) => break,
-                    // It has left the path, and the user's reach.
+                    // The file has moved where the user has no access.
                     Err(ClientError::Denied { .. }) if period.to.is_some() => break,
                     asked => asked?,
                 };
@@ -313,7 +315,7 @@ impl Session {
         Ok(Page { items, next: None })
     }
 
-    /// A version that a path has had: the file as it was there, and its own number of the version.
+    /// Maps a path's version number to its period and the inode's own version number.
     pub(crate) async fn version_at(
         &self,
         path: &RemotePath,
@@ -324,12 +326,12 @@ impl Session {
             Err(ClientError::NotFound { .. }) => return Err(missing()),
             periods => periods?,
         };
-        // The newest time whose numbers begin before this one.
+        // Find the newest period whose numbering starts before `number`.
         let of_number =
             |period: &Period| period.is_numbered && number > period.found.versions_before;
         let period = periods.into_iter().find(of_number).ok_or_else(missing)?;
         let own = number - period.found.versions_before;
-        // Later versions belong to where the file went, and have its keys.
+        // Later versions belong to the file's new path, and use its keys.
         let has_left = period.to.is_some() && period.found.file_keys().is_some();
         if has_left && self.last_version(&period).await?.is_none_or(|last| own > last) {
             return Err(missing());
@@ -337,9 +339,9 @@ impl Session {
         Ok((period, own))
     }
 
-    /// What a path has held that was written at this revision or before, though the path may have led there only later, or
-    /// from before history was kept: of names from then only the end is known. Gives the version by its own number; none
-    /// for a directory.
+    /// Finds the newest item in a path's history that was written at or before `revision`. It may have reached the path
+    /// later, or predate history, in which case only the end of its period is known. Returns the inode's own version
+    /// number, or `None` for a directory.
     pub(crate) async fn version_written_at(
         &self,
         path: &RemotePath,
@@ -366,7 +368,7 @@ impl Session {
         Err(ClientError::not_found(format!("the content of {path} at revision {revision}")))
     }
 
-    /// The version that a file had when it left a path, by its own number; none for a directory.
+    /// The inode's own version number when the file left the path. `None` for a directory.
     pub(crate) async fn last_version(&self, period: &Period) -> Result<Option<u64>, ClientError> {
         match period.to {
             Some(to) if period.found.file_keys().is_some() => {
@@ -376,7 +378,7 @@ impl Session {
         }
     }
 
-    /// All that a path has led to, the latest first.
+    /// All inodes that a path has referred to, newest first.
     #[boxed]
     pub async fn inodes_of(&self, path: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
         let periods = self.periods(path).await?;
@@ -389,7 +391,7 @@ pub(crate) fn placeholder_write(inode: InodeId) -> WriteId {
     WriteId::from_bytes(*inode.as_bytes())
 }
 
-/// A directory that a path has led to counts as one version.
+/// A directory counts as one version in a path's history.
 fn directory_version(period: &Period) -> VersionInfo {
     let found = &period.found;
     let version = if period.is_numbered { found.versions_before + 1 } else { 0 };
@@ -406,14 +408,14 @@ fn directory_version(period: &Period) -> VersionInfo {
     }
 }
 
-/// Where a list of what a path has held goes on.
+/// The position at which a version listing resumes.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct VersionsToken {
-    /// The time that comes next, or is not at its end: its first op, and what it held.
+    /// The next or unfinished period, identified by its first op and its inode.
     from: u64,
     inode: InodeId,
     page_token: String,
-    /// Whether the last version of that time was given already.
+    /// Whether that period's newest version was already returned.
     is_under_way: bool,
 }
 

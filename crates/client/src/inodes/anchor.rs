@@ -1,4 +1,4 @@
-//! Follows a directory through renames, and never takes another directory at the same path for it.
+//! Tracks a directory across renames, without confusing it with another directory at the same path.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A directory, whatever its path.
+/// A handle to a directory, independent of its path.
 pub struct Anchor(Arc<Directory>);
 
 impl Session {

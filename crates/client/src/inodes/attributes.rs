@@ -21,7 +21,6 @@ const SPECIAL: &[u8] = b"coffer.special";
 pub struct InodeInfo {
     /// None for `/` and for the directories that only lead to a share.
     pub id: Option<InodeId>,
-    /// Its type.
     pub kind: Kind,
     /// Permission bits.
     pub mode: u32,
@@ -71,7 +70,7 @@ pub(crate) fn version_tag(head: &LeafHash) -> u64 {
     u64::from_le_bytes(head.as_hash().as_bytes().first_chunk().copied().unwrap_or_default())
 }
 
-/// The recorded spelling, if it is one of this name. After a rename it may not be.
+/// The recorded original spelling of a name. `None` if it does not normalise to `name`, as after a rename.
 pub(crate) fn spelling_of(name: &FileName, attrs: &Attrs) -> Option<String> {
     let spelling =
         attrs.xattrs.get(SPELLING).filter(|it| FileName::from_bytes(it).as_ref() == Ok(name))?;
@@ -107,7 +106,6 @@ impl AttrChange {
         Self { xattrs: [(SPELLING.to_vec(), Some(name.to_vec()))].into(), ..Self::default() }
     }
 
-    /// Whether it changes nothing.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }

@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Above this, writers upload and drop what they hold. Each open file may still keep the slot that it is writing.
-/// Removed files have as much again, and cannot upload.
+/// Above this, writers upload and evict their buffers. Each open file may still keep the slot that it is writing.
+/// Removed files, which cannot upload, have a separate budget of the same size.
 const WRITTEN_BYTES_MAX: usize = 160 << 20;
 /// Above this, readers stop reading ahead, and keep only the slot that they are reading.
 const CACHED_BYTES_MAX: usize = 64 << 20;
 
-/// The memory that open files share. Clones share it too.
+/// The memory budget of all open files. Clones share it.
 #[derive(Clone)]
 pub struct MemoryBudget {
     written: Arc<AtomicUsize>,

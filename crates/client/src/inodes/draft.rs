@@ -27,16 +27,16 @@ use crate::util::boxed;
 
 /// The maximum length of a file.
 pub const LENGTH_MAX: u64 = SLOTS_MAX * ChunkClass::Small.bytes();
-/// Extending a truncated file turns slots of the base into holes. With more, the truncation is committed first.
+/// Extending a truncated file turns slots of the base into holes. Above this many, the truncation is committed first.
 const HOLES_MAX: usize = 1024;
 /// The most slots that one step of a write changes.
 const STEP_SLOTS: usize = 64;
-/// One op holds the changed slots and the holes. With more, the draft commits early.
+/// One op holds all changed slots and holes. Above this many changed slots, the draft commits early.
 const CHANGED_SLOTS_MAX: usize = CHANGES_MAX - HOLES_MAX - 2 * STEP_SLOTS;
 /// Uploads start once this much is pending. Random writes wait longer, because they tend to return to a slot.
 const SEQUENTIAL_PENDING_BYTES: u64 = 2 << 20;
 const RANDOM_PENDING_BYTES: u64 = 16 << 20;
-/// The plaintext that one draft keeps. Reading or rewriting what it has dropped commits early.
+/// Maximum plaintext that one draft buffers. Reading or rewriting an evicted slot forces an early commit.
 const HELD_BYTES_MAX: usize = 32 << 20;
 
 /// The version that unchanged slots come from.
@@ -168,7 +168,8 @@ impl Draft {
         Ok(mtime_ns)
     }
 
-    /// Notes that the writer has closed the file. Until then the draft stays on its own versions, even between commits.
+    /// Records that the writer has closed the file. Until then the draft ignores other writers' versions, even between
+    /// commits.
     pub fn unpin(&mut self) {
         self.is_pinned = false;
     }
@@ -244,7 +245,7 @@ impl Draft {
         self.open_base().await.map(drop)
     }
 
-    /// Notes that this machine removed the file. Further changes stay in memory.
+    /// Records that this machine removed the file. Further changes stay in memory.
     pub fn unlinked(&mut self) {
         (self.is_unlinked, self.budget) = (true, self.budget.for_removed_files());
         self.slots.charge_to(&self.budget);
@@ -264,7 +265,7 @@ impl Draft {
         Ok(is_linked)
     }
 
-    /// The same with the result of a lookup that found this file.
+    /// Like [`Self::revalidate`], using a lookup that found this file.
     pub fn update(&mut self, lookup: Lookup) -> Result<(), ClientError> {
         let Lookup { path, located, verified, .. } = lookup;
         let Some(located) = located.filter(|_| !self.is_dirty() && !self.is_unlinked) else {
@@ -422,20 +423,20 @@ impl Draft {
         )
     }
 
-    /// The partly filled slot whose length changes with that of the file.
+    /// The partial slot whose length changes when the file is resized to `length`.
     fn edge(&self, length: u64) -> Option<u64> {
         let (edge, class) = (length.min(self.length), self.class.bytes());
         (length != self.length && !edge.is_multiple_of(class)).then_some(edge / class)
     }
 
-    /// The slots of the base that a truncation removed, and that a file of this length has again.
+    /// The base slots that a truncation removed and that lie within `length` again.
     fn superseded(&self, length: u64) -> std::ops::Range<u64> {
         let class = self.class.bytes();
         let end = if self.kept == 0 { 0 } else { length.min(self.base_length).div_ceil(class) };
         self.kept.div_ceil(class)..end
     }
 
-    /// Every changed slot has its exact length before and after.
+    /// Resizes the file, keeping every changed slot at its exact length.
     async fn resize(&mut self, length: u64) -> Result<(), ClientError> {
         let edge = self.edge(length);
         if let Some(slot) = edge {

@@ -1,6 +1,7 @@
-//! Decides whether a program may remove or move a name. Programs know nothing of access lists: they remove and re-create items to
-//! update them, move them into a trash folder, and copy what they cannot rename. Nobody can be asked to confirm, so a change that
-//! would end a list or open restricted content is left to the commands that report its effect.
+//! Decides whether a program may remove or move an item through the mount. Programs are unaware of access lists: they
+//! update items by removing and re-creating them, move them to trash folders, and copy what they cannot rename. The
+//! user cannot be prompted, so a change that would drop an access list or expose restricted content is left to the
+//! commands that report its effect.
 
 use std::collections::BTreeSet;
 
@@ -80,7 +81,8 @@ impl Session {
         Ok(opens.then(|| risk(path)))
     }
 
-    /// Whether an item has an access list that makes a difference. A list stays after its last guest has left.
+    /// Whether an item has an access list that affects who can access it. A list remains after its last guest is
+    /// removed.
     pub(super) fn has_list(&self, found: &Found) -> bool {
         let Some(list) = found.vault.shared().filter(|_| found.entry.is_vault_root()) else {
             return found.is_closed();

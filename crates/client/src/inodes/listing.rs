@@ -13,15 +13,12 @@ use crate::util::boxed;
 
 const PAGE: u32 = 500;
 
-/// One name of a directory.
 pub struct DirectoryEntry {
-    /// Ascends through the listing, and stays the same for as long as the name exists.
+    /// Increases through the listing, and is stable while the name exists.
     pub position: u64,
-    /// The name.
     pub name: FileName,
     /// The name as it was given to a mount, if that was not in NFC.
     pub spelling: Option<String>,
-    /// Its attributes.
     pub info: InodeInfo,
 }
 
@@ -31,7 +28,7 @@ pub struct DirectoryReader {
     /// The directory; none if it only leads to shares.
     pub id: Option<InodeId>,
     pages: Option<Listing>,
-    /// The entries of a directory that is not stored.
+    /// The entries of a virtual directory.
     ready: Option<Vec<DirectoryEntry>>,
 }
 

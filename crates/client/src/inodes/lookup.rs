@@ -29,7 +29,6 @@ type Described = (InodeInfo, Option<Attrs>, Option<Vec<u8>>);
 pub struct Lookup {
     /// None if the directory exists, but has no such name.
     pub info: Option<InodeInfo>,
-    /// The extended attributes.
     pub xattrs: UserXattrs,
     /// The target of a symbolic link.
     pub target: Option<Vec<u8>>,
@@ -54,7 +53,7 @@ impl Lookup {
     }
 }
 
-/// A name that is presumed to be free, with the keys of its directory. Creating something there takes no further lookup.
+/// A name that is presumed free, with the keys of its directory. Creating an item there needs no further lookup.
 #[derive(Clone)]
 pub struct Vacancy {
     pub(crate) path: RemotePath,
@@ -69,7 +68,7 @@ impl Vacancy {
         (self.verified.elapsed() < KEYS_AGE_MAX / 2).then(|| self.at_any_age(path))
     }
 
-    /// The same without that limit. Old keys are verified again before they are used.
+    /// Like [`Self::at`], without the age limit. Old keys are verified again before use.
     pub fn at_any_age(&self, path: RemotePath) -> Self {
         let tombstone = self.tombstone.clone().filter(|it| path.names().last() == Some(&it.name));
         Self { path, parent: Arc::clone(&self.parent), tombstone, verified: self.verified }

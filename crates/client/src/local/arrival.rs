@@ -21,14 +21,14 @@ use crate::local::unfinished::{Spare, Unfinished};
 use crate::local::xattrs;
 use crate::types::error::ClientError;
 
-/// The most files or directories of a batch that are flushed one by one.
+/// Up to this many files or directories per batch are flushed individually.
 const FLUSHED_SINGLY_MAX: usize = 16;
 
-/// The name that a download is to get.
+/// The final location of a download.
 pub(crate) struct Destination {
     pub(crate) dir: Arc<LocalDir>,
     pub(crate) name: OsString,
-    /// The entry that it may replace. Without one, the name must be free.
+    /// The state of the existing entry that may be replaced. If `None`, the name must be free.
     pub(crate) compared: Option<EntryState>,
 }
 
@@ -38,7 +38,7 @@ impl Destination {
     }
 }
 
-/// A complete entry that is not yet durable.
+/// A completely written entry that is not yet durable under its name.
 pub(crate) struct Arrival {
     destination: Destination,
     entry: Entry,
@@ -50,12 +50,12 @@ enum Entry {
         is_flushed: bool,
     },
     Symlink(Spare),
-    /// It has its name already.
+    /// Directories are created under their final name.
     Directory,
 }
 
 impl Arrival {
-    /// Gives a completely written file its length and attributes.
+    /// Sets the length and attributes of a completely written file.
     pub(crate) fn file(
         destination: Destination,
         file: Arc<Unfinished>,
@@ -113,7 +113,7 @@ impl Arrival {
         }
     }
 
-    /// Returns the directory that must be flushed next.
+    /// Renames the entry into place, and returns the directory to flush.
     fn take_name(self) -> Result<Arc<LocalDir>, ClientError> {
         let Destination { dir, name, compared } = self.destination;
         let spare = match &self.entry {
@@ -202,8 +202,8 @@ mod tests {
     use crate::local::disk::{DiskProfile, simulated};
     use crate::types::filter::is_spare;
 
-    /// Publishes files while the first `failures` flushes fail. Gives each flush with the number of files that had their names
-    /// by then, and the number of successes.
+    /// Publishes files while the first `failures` flushes fail. Returns each flush with the number of files renamed by
+    /// then, and the number of successes.
     fn publish(count: usize, disk: DiskProfile, failures: usize) -> (Vec<(Scope, usize)>, usize) {
         let place = tempfile::tempdir().unwrap();
         simulated::mount(place.path(), disk);
@@ -235,7 +235,7 @@ mod tests {
         let singly = |named| [vec![(file, 0); 20], vec![(file, named)]].concat();
         let fuse = DiskProfile { flushes_together: false, ..posix };
         assert_eq!(publish(20, fuse, 0), (singly(20), 20));
-        // A file that cannot be flushed gets no name.
+        // A file whose flush fails is not renamed.
         assert_eq!(publish(20, posix, 2), ([vec![(all, 0)], singly(19)].concat(), 19));
     }
 }

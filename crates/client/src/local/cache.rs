@@ -1,15 +1,15 @@
-//! Sealed chunks that this machine keeps for others: what its user reads and stores, for as long as `coffer peer` runs. One
-//! file for each chunk, and one for each version of a file that is here as a whole, which lists its chunks.
+//! The on-disk cache of encrypted chunks that this machine serves to peers. While `coffer peer` runs, it receives the
+//! chunks that the user reads and writes.
 //!
 //! ```text
-//! lock             held by the peer that serves the folder
+//! lock             held by the peer that serves the cache
 //! room             bytes that may still be added, decimal
-//! chunks/<64 hex>  a sealed chunk, named by its id
-//! files/<32 hex>-<version>  its chunk ids, 32 bytes each
+//! chunks/<64 hex>  an encrypted chunk, named by its ID
+//! files/<32 hex>-<version>  chunk IDs of a complete version, 32 bytes each
 //! ```
 //!
-//! Whoever writes and whoever serves are several processes. A file takes its name when it is whole; nothing is synced, for a
-//! chunk is checked each time it is read. Only files with such names are ever removed.
+//! Writers and the serving peer are separate processes. Files are renamed into place when complete. Nothing is synced,
+//! because a chunk is verified on every read. Files with other names are never removed.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::{self, File, TryLockError};
@@ -23,62 +23,61 @@ use coffer_model::id::{ChunkId, InodeId};
 use coffer_service::files::create_private_dir;
 use parking_lot::{Mutex, MutexGuard};
 
-/// How long the room that was read counts.
+/// How long the cached free space is used before it is read again.
 const ROOM_FRESH_FOR: Duration = Duration::from_secs(1);
-/// A chunk of a file that is not whole yet is kept for so long.
+/// How long a chunk that belongs to no complete file is kept.
 const UNLISTED_KEPT_FOR: Duration = Duration::from_secs(60 * 60);
-/// What is left of a write that was interrupted is removed after this time.
+/// Temporary files of interrupted writes are removed after this time.
 const UNFINISHED_KEPT_FOR: Duration = Duration::from_secs(10 * 60);
-/// The ending of a file that is not whole.
+/// The suffix of a temporary file.
 const UNFINISHED: &str = ".part";
-/// Of the limit, so many hundredths are filled, and the rest is for what comes meanwhile.
+/// Eviction trims the cache to this percentage of its limit, leaving headroom for new chunks.
 const FILLED_PERCENT: u64 = 90;
 
-/// A folder of sealed chunks.
+/// A directory of encrypted chunks.
 pub struct ChunkCache {
     dir: PathBuf,
     room: Mutex<Room>,
 }
 
-/// How many bytes may still be added, as far as this process knows.
+/// This process's estimate of the cache's free space.
 #[derive(Default)]
 struct Room {
     left: u64,
     looked: Option<Instant>,
-    /// When it was written that was read.
+    /// The mtime of the `room` file when it was last read.
     written: Option<SystemTime>,
 }
 
-/// The right to serve a folder; nobody else has it meanwhile.
-pub struct Serving(#[expect(dead_code, reason = "the lock is given back with it")] File);
+/// The exclusive lock held while serving a cache.
+pub struct Serving(#[expect(dead_code, reason = "dropping the file releases the lock")] File);
 
-/// What a folder holds.
+/// The contents of a cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CacheState {
-    /// Versions of files that are here as a whole, the latest first.
+    /// File versions that are cached completely, newest first.
     pub files: Vec<(InodeId, u64)>,
-    /// Bytes of all chunks.
+    /// Total size of all chunks.
     pub bytes: u64,
 }
 
 impl ChunkCache {
-    /// The cache in a folder, whoever serves it.
+    /// Opens the cache in `dir`, whether or not a peer serves it.
     pub fn at(dir: PathBuf) -> Self {
         Self { dir, room: Mutex::default() }
     }
 
-    /// The folder.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The same, if a peer serves it: otherwise nobody needs what is put there.
+    /// Opens the cache only if a peer is serving it. Otherwise caching is pointless.
     pub(crate) fn if_served(dir: PathBuf) -> Option<Self> {
         let lock = File::open(dir.join("lock")).ok()?;
         matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)).then(|| Self::at(dir))
     }
 
-    /// Makes the folder where it is missing, and takes the right to serve it. None: another process has it.
+    /// Creates the cache directory if needed, and locks it for serving. `None` if another process holds the lock.
     pub fn serve(&self) -> io::Result<Option<Serving>> {
         create_private_dir(&self.dir)?;
         for below in ["chunks", "files"] {
@@ -93,18 +92,18 @@ impl ChunkCache {
         }
     }
 
-    /// Adds a chunk, if there is room. A machine whose disk is full or broken only serves less.
+    /// Adds a chunk if there is space. Disk errors are ignored: the peer merely serves less.
     pub fn put(&self, id: &ChunkId, sealed: &[u8]) {
         let path = self.chunk(id);
         if path.exists() || !self.has_room(sealed.len()) {
             return;
         }
         if let Err(error) = write(&path, sealed) {
-            tracing::debug!(%error, "a chunk is not kept for others");
+            tracing::debug!(%error, "cannot cache chunk for peers");
         }
     }
 
-    /// Whether so many bytes may be added, which are then counted.
+    /// Reserves `bytes` of free space, and returns whether they fit.
     fn has_room(&self, bytes: usize) -> bool {
         let mut room = self.room();
         let rest = room.left.checked_sub(u64::try_from(bytes).unwrap_or(u64::MAX));
@@ -112,7 +111,6 @@ impl ChunkCache {
         rest.is_some()
     }
 
-    /// Whether so many bytes fit.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         bytes <= self.room().left
     }
@@ -122,7 +120,7 @@ impl ChunkCache {
         if room.looked.is_none_or(|looked| looked.elapsed() >= ROOM_FRESH_FOR) {
             let path = self.dir.join("room");
             let written = fs::metadata(&path).and_then(|about| about.modified()).ok();
-            // What this process has added since is not in the file before somebody has looked through the folder.
+            // Reload only if the file has changed: it excludes this process's additions until the next trim.
             if written != room.written || written.is_none() {
                 let told = fs::read_to_string(&path).unwrap_or_default();
                 *room = Room { left: told.trim().parse().unwrap_or(0), looked: None, written };
@@ -132,7 +130,7 @@ impl ChunkCache {
         room
     }
 
-    /// A chunk, if it is here. One that is damaged is removed.
+    /// Reads and verifies a chunk. A corrupt one is removed.
     pub fn get(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let path = self.chunk(id);
         let sealed = fs::read(&path).ok()?;
@@ -146,17 +144,17 @@ impl ChunkCache {
         }
     }
 
-    /// Whether a chunk is here, unread.
+    /// Whether a chunk is cached, without verifying it.
     pub fn has(&self, id: &ChunkId) -> bool {
         self.chunk(id).exists()
     }
 
-    /// Whether a version is here as a whole.
+    /// Whether a version is cached completely.
     pub(crate) fn has_file(&self, inode: InodeId, version: u64) -> bool {
         self.dir.join("files").join(format!("{inode}-{version}")).exists()
     }
 
-    /// Notes that all chunks of a version are here, if they are.
+    /// Records a version as complete, if all its chunks are cached.
     pub fn finish(&self, inode: InodeId, version: u64, chunks: &[ChunkId]) -> bool {
         if chunks.is_empty() || !chunks.iter().all(|id| self.has(id)) {
             return false;
@@ -165,18 +163,18 @@ impl ChunkCache {
         write(&self.dir.join("files").join(format!("{inode}-{version}")), &list).is_ok()
     }
 
-    /// What is here. Of chunks that no whole file lists the old ones go, then the oldest files, until there is room again below
-    /// `limit`.
+    /// Evicts to below `limit`, and returns the remaining contents. Old chunks of incomplete files go first, then the
+    /// oldest files.
     pub fn tidy(&self, limit: u64, now: SystemTime) -> io::Result<CacheState> {
         self.trim(limit / 100 * FILLED_PERCENT, limit, now)
     }
 
-    /// The same for lent room, which is filled to its limit: a copy that made room there would only be fetched again.
+    /// Like [`Self::tidy`], for lent space, which is filled to its limit: an evicted copy would only be fetched again.
     pub fn tidy_lent(&self, limit: u64, now: SystemTime) -> io::Result<CacheState> {
         self.trim(limit, limit, now)
     }
 
-    /// Removes the versions that are not wanted, with the chunks that only they have.
+    /// Removes unwanted versions, and the chunks that only they use.
     pub(crate) fn retain(&self, is_wanted: impl Fn((InodeId, u64)) -> bool) -> io::Result<()> {
         let mut files = found_in(&self.dir.join("files"))?;
         let is_unwanted =
@@ -193,7 +191,7 @@ impl ChunkCache {
             unused.remove(&id);
         }
         for id in unused {
-            // One that was damaged is gone already.
+            // A corrupt chunk may already have been removed.
             let _ = fs::remove_file(self.chunk(&id));
         }
         Ok(())
@@ -226,7 +224,7 @@ impl ChunkCache {
             let ids = self.chunks_of(found);
             let new = ids.iter().filter(|id| !kept.contains(*id));
             let bytes: Option<u64> = new.map(|id| chunks.get(id).map(|found| found.bytes)).sum();
-            // One that has lost a chunk is not whole any more.
+            // A file with a missing chunk is incomplete, and is dropped.
             let fits = bytes.filter(|bytes| state.bytes + bytes <= target);
             match fits.filter(|_| !ids.is_empty()) {
                 Some(bytes) => {
@@ -263,7 +261,7 @@ impl ChunkCache {
     }
 }
 
-/// A file in the folder.
+/// A file in the cache directory.
 struct Found {
     name: String,
     bytes: u64,
@@ -273,7 +271,7 @@ struct Found {
 fn found_in(dir: &Path) -> io::Result<Vec<Found>> {
     let found = |entry: io::Result<fs::DirEntry>| {
         let entry = entry.ok()?;
-        // It may have been removed just now.
+        // The file may have been removed concurrently.
         let about = entry.metadata().ok().filter(fs::Metadata::is_file)?;
         let name = entry.file_name().into_string().ok()?;
         Some(Found { name, bytes: about.len(), changed: about.modified().ok()? })
@@ -286,13 +284,13 @@ fn parse_file(name: &str) -> Option<(InodeId, u64)> {
     Some((inode.parse().ok()?, version.parse().ok()?))
 }
 
-/// Writes a file that nobody sees until it is whole.
+/// Writes a file atomically, through a temporary name.
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let unfinished =
         path.with_extension(format!("{}{UNFINISHED}", hex::encode(random_bytes::<8>())));
     let written = fs::write(&unfinished, bytes).and_then(|()| fs::rename(&unfinished, path));
     if written.is_err() {
-        // Best effort: the first error is the one worth telling.
+        // Best effort: report the original error.
         let _ = fs::remove_file(&unfinished);
     }
     written
@@ -308,7 +306,7 @@ mod tests {
         (sealed.id(), sealed.into_bytes())
     }
 
-    /// Goal: the folder keeps to its limit, the oldest files go first, and nothing goes that is not its own.
+    /// The cache stays within its limit, evicts the oldest files first, and never removes foreign files.
     #[test]
     fn the_oldest_files_make_room() {
         let dir = tempfile::tempdir().unwrap();
@@ -316,7 +314,7 @@ mod tests {
         let cache = ChunkCache::at(path.clone());
         assert!(ChunkCache::if_served(path.clone()).is_none(), "no peer runs");
         let serving = cache.serve().unwrap().unwrap();
-        assert!(cache.serve().unwrap().is_none(), "one serves it already");
+        assert!(cache.serve().unwrap().is_none(), "the cache is already locked");
         cache.tidy(1000, SystemTime::now()).unwrap();
         let writer = ChunkCache::if_served(path.clone()).unwrap();
         let file = |number: u8| (InodeId::from_bytes([number; 16]), 7);
@@ -326,7 +324,7 @@ mod tests {
             let (id, sealed) = chunk(number, 400);
             writer.put(&id, &sealed);
             let (inode, version) = file(number);
-            assert_eq!(writer.finish(inode, version, &[id]), number < 3, "the third has no room");
+            assert_eq!(writer.finish(inode, version, &[id]), number < 3, "the third file does not fit");
             let old = File::open(path.join("files").join(format!("{inode}-7")));
             let time = SystemTime::UNIX_EPOCH + Duration::from_secs(number.into());
             let _ = old.map(|file| file.set_modified(time).unwrap());
@@ -340,7 +338,7 @@ mod tests {
         assert_eq!(cache.get(&id), Some(sealed));
         fs::write(path.join("chunks").join(id.to_string()), "rubbish").unwrap();
         assert_eq!(cache.get(&id), None);
-        assert!(!cache.has(&id), "what is damaged is not kept");
+        assert!(!cache.has(&id), "a corrupt chunk is removed");
         assert!(cache.tidy(500, SystemTime::now()).unwrap().files.is_empty());
         drop(serving);
         assert!(ChunkCache::if_served(path).is_none());

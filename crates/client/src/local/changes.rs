@@ -25,21 +25,21 @@ const FILE: &str = "changes";
 const FORMAT: u8 = 1;
 /// About 40,000 changes in batches, or 20,000 single ones.
 const FILE_BYTES_MAX: u64 = 3 << 20;
-/// Changes that wait for the next save, which is due every two seconds.
+/// Maximum changes buffered until the next save, which is due every two seconds.
 const UNSAVED_MAX: usize = 1 << 16;
 
 /// One acknowledged op.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Change {
-    /// The revision after it.
+    /// The revision after the op.
     pub(crate) revision: u64,
     pub(crate) verb: String,
     pub(crate) inode: InodeId,
-    /// The directory in which the inode got a name, and that name unless only IDs are recorded.
+    /// The directory into which the inode was linked, and its name unless only IDs are recorded.
     pub(crate) linked: Option<(InodeId, Option<String>)>,
 }
 
-/// What the files of one timeline say.
+/// The changes read from one timeline's files.
 #[derive(Default)]
 pub(crate) struct Recorded {
     pub(crate) changes: Vec<Change>,
@@ -49,7 +49,7 @@ pub(crate) struct Recorded {
     pub(crate) is_rotated: bool,
 }
 
-/// The record of one user in one timeline. Without a directory, nothing is recorded.
+/// The change log of one user in one timeline. Without a directory, nothing is recorded.
 pub(crate) struct ChangeLog {
     path: Option<PathBuf>,
     key: LocalKey,
@@ -89,7 +89,7 @@ impl ChangeLog {
     /// Appends the unsaved changes. Blocks.
     pub(crate) fn save(&self) -> Result<(), ClientError> {
         let changes = std::mem::take(&mut *self.unsaved.lock());
-        // Without any file, this machine may have made changes with a release that kept no record.
+        // Create the file even if empty: a missing file means that an earlier release may have made unrecorded changes.
         let Some(path) = self.path.as_ref().filter(|path| !changes.is_empty() || !path.exists())
         else {
             return Ok(());
@@ -110,13 +110,13 @@ impl ChangeLog {
             let mut file =
                 File::options().create(true).append(true).mode(PRIVATE_FILE).open(path)?;
             let length = file.metadata()?.len();
-            // Half a record would hide all later ones.
+            // Truncate a partial record, which would make all later ones unreadable.
             file.write_all(record).inspect_err(|_| drop(file.set_len(length)))
         });
         appended.map_err(|error| ClientError::local("write", path, error))
     }
 
-    /// What was recorded in `dir` with this key or one of the `former` ones. Blocks.
+    /// Reads the changes in `dir`, decrypting with the current key or a previous one. Blocks.
     pub(crate) fn read(&self, dir: &Path, former: &[LocalKey]) -> Result<Recorded, ClientError> {
         let (path, mut recorded) = (dir.join(FILE), Recorded::default());
         let old = read_if_there(&path.with_extension("old"))?;

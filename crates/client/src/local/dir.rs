@@ -27,20 +27,20 @@ use crate::types::error::ClientError;
 use crate::types::filter::SPARE_PREFIX;
 use crate::types::stat::Stat;
 
-/// Permission bits that are taken over. Not setuid and setgid: who gets a file must not lend its
-/// rights to whoever runs it.
+/// Permission bits that downloads restore. Setuid and setgid are excluded, or whoever ran the file would get the
+/// downloader's privileges.
 pub(crate) const MODE_MASK: u32 = 0o1777;
 /// Setuid and setgid. A directory keeps those that it has.
 const SET_ID: u32 = 0o6000;
-/// The mode of a new directory until it gets its own.
+/// The mode of a new directory until its final mode is set.
 const PRIVATE_DIRECTORY: u32 = 0o700;
-/// What the user's mask leaves of this is the mode of a directory that gets none of its own.
+/// The mode, before the umask, of a directory that has no mode of its own.
 const USUAL_DIRECTORY: u32 = 0o777;
 
-/// How many files of the same name are kept side by side.
+/// Maximum numeric suffix used to move a file to a name that is taken.
 const NAMESAKES_MAX: u32 = 1000;
 
-/// A directory that is held open.
+/// An open directory descriptor.
 pub(crate) struct LocalDir {
     fd: OwnedFd,
     path: PathBuf,
@@ -49,7 +49,7 @@ pub(crate) struct LocalDir {
     disks: Arc<Mutex<BTreeMap<u64, DiskProfile>>>,
 }
 
-/// A local entry as it was seen.
+/// The result of `stat` on a local entry.
 #[derive(Clone)]
 pub(crate) struct Seen {
     pub(crate) stat: Stat,
@@ -57,18 +57,19 @@ pub(crate) struct Seen {
     pub(crate) state: EntryState,
 }
 
-/// What changes when an entry is written to or replaced. It omits the inode number, which FAT and FUSE do not keep stable.
+/// The fields that change when an entry is modified or replaced. Omits the inode number, which is not stable on FAT and
+/// FUSE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct EntryState {
     kind: Kind,
     length: u64,
     mtime_ns: i64,
-    /// None for a file with several hard links, where it also changes with the other names.
+    /// `None` for a file with several hard links, whose ctime also changes when another link does.
     ctime_ns: Option<i64>,
 }
 
 impl EntryState {
-    /// Whether nothing has replaced or edited the entry in between. The content of a directory does not count.
+    /// Whether the entry was neither replaced nor modified between the two states. A directory's contents are ignored.
     fn is_still(self, now: Self) -> bool {
         let is_unchanged = (self.length, self.mtime_ns) == (now.length, now.mtime_ns)
             && self.ctime_ns.zip(now.ctime_ns).is_none_or(|(then, now)| then == now);
@@ -77,7 +78,7 @@ impl EntryState {
 }
 
 impl LocalDir {
-    /// Opens a directory the user has named.
+    /// Opens a directory by a user-supplied path.
     pub(crate) fn open(path: &Path) -> Result<Self, ClientError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         Self::of(openat(CWD, path, flags, Mode::empty()), path.to_owned(), Arc::default())
@@ -99,7 +100,7 @@ impl LocalDir {
         Ok(Self { fd, path, device, disks })
     }
 
-    /// Opens the directory of a file the user has named, and gives the file's name in it.
+    /// Opens the parent directory of a user-supplied path, and returns it with the file name.
     pub(crate) fn of_file(path: &Path) -> Result<(Self, OsString), ClientError> {
         let name = path.file_name().ok_or_else(|| ClientError::Invalid {
             what: format!("{} does not name a file", path.display()),
@@ -111,8 +112,8 @@ impl LocalDir {
         Ok((Self::open(parent)?, name.to_owned()))
     }
 
-    /// Makes a directory the user has named, where it is missing, and opens it. One that is to get a mode of its own
-    /// is open to nobody else until then.
+    /// Opens a directory by a user-supplied path, creating it if needed. With `gets_mode`, it is private until its
+    /// final mode is set.
     pub(crate) fn make(path: &Path, gets_mode: bool) -> Result<Self, ClientError> {
         let mode = if gets_mode { PRIVATE_DIRECTORY } else { USUAL_DIRECTORY };
         match DirBuilder::new().mode(mode).create(path) {
@@ -123,8 +124,8 @@ impl LocalDir {
         }
     }
 
-    /// Makes a directory in this one, or opens the one that is there; whether it is new. Anything else
-    /// of that name, a symbolic link above all, is refused.
+    /// Opens or creates a subdirectory, and returns whether it was created. Fails if the name is anything else, such as
+    /// a symlink.
     pub(crate) fn subdirectory(&self, name: &OsStr) -> Result<(Self, bool), ClientError> {
         let fresh = match mkdirat(&self.fd, name, Mode::from_raw_mode(PRIVATE_DIRECTORY)) {
             Ok(()) => true,
@@ -136,7 +137,7 @@ impl LocalDir {
         Ok((self.enter(name)?, fresh))
     }
 
-    /// As [`Self::subdirectory`], for a directory of the program's own.
+    /// Like [`Self::subdirectory`], for a directory that Coffer itself owns.
     pub(crate) fn private_subdirectory(
         &self,
         name: impl AsRef<OsStr>,
@@ -144,7 +145,7 @@ impl LocalDir {
         self.subdirectory(name.as_ref()).map(|(directory, _)| directory)
     }
 
-    /// Opens a directory in this one. A symbolic link is refused.
+    /// Opens a subdirectory. Fails on a symlink.
     pub(crate) fn enter(&self, name: &OsStr) -> Result<Self, ClientError> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let opened = openat(&self.fd, name, flags, Mode::empty());
@@ -156,7 +157,7 @@ impl LocalDir {
         path.iter().try_fold(Arc::clone(self), |dir, name| dir.enter(name).map(Arc::new))
     }
 
-    /// Opens a regular file in this directory to read it.
+    /// Opens a regular file in this directory for reading.
     pub(crate) fn open_file(&self, name: &OsStr) -> Result<File, ClientError> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
         openat(&self.fd, name, flags, Mode::empty())
@@ -164,7 +165,7 @@ impl LocalDir {
             .map_err(|error| ClientError::local("open", &self.path.join(name), error))
     }
 
-    /// Where it is, for messages.
+    /// The directory's path, for messages.
     pub(crate) fn path(&self) -> &Path {
         &self.path
     }
@@ -190,7 +191,7 @@ impl LocalDir {
         seen.stat.kind == Kind::Directory && seen.device != self.device
     }
 
-    /// The entry with this name, if there is one.
+    /// Stats an entry without following symlinks. `None` if it does not exist.
     pub(crate) fn look(&self, name: &OsStr) -> Result<Option<Seen>, ClientError> {
         let local = |error| ClientError::local("stat", &self.path.join(name), error);
         let found = match statat(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW) {
@@ -227,13 +228,13 @@ impl LocalDir {
         Ok(Some(Seen { stat, device: device_of(&self.path, name, &found), state }))
     }
 
-    /// An entry that must exist.
+    /// Stats an entry that must exist.
     pub(crate) fn seen(&self, name: &OsStr) -> Result<Seen, ClientError> {
         let missing = || ClientError::local("stat", &self.path.join(name), Errno::NOENT);
         self.look(name)?.ok_or_else(missing)
     }
 
-    /// The directory itself.
+    /// Stats the directory itself.
     pub(crate) fn itself(&self) -> Result<Seen, ClientError> {
         self.seen(OsStr::new("."))
     }
@@ -268,8 +269,8 @@ impl LocalDir {
         }))
     }
 
-    /// Moves an entry to another directory, where it gets a number if its name is taken. Returns false if the two are on
-    /// different file systems.
+    /// Moves an entry to another directory, adding a numeric suffix if its name is taken. Returns false if the
+    /// directories are on different file systems.
     pub(crate) fn move_to(&self, name: &OsStr, into: &Self) -> Result<bool, ClientError> {
         let attempt = || {
             let mut free = name.to_owned();
@@ -349,7 +350,7 @@ impl LocalDir {
         edited.and_then(|edited| restored.map(|()| edited))
     }
 
-    /// Removes what has this name, a directory with everything in it. No symbolic link is followed.
+    /// Removes an entry recursively, without following symlinks.
     pub(crate) fn remove(&self, name: &OsStr) -> Result<(), ClientError> {
         let local = |error| ClientError::local("remove", &self.path.join(name), error);
         match unlinkat(&self.fd, name, AtFlags::empty()) {
@@ -381,7 +382,7 @@ impl LocalDir {
         self.set_mode_and_time(file.as_fd(), &path, mode, mtime_ns)
     }
 
-    /// Sets the attributes of an open file on this directory's file system, as far as that can store them.
+    /// Sets the attributes of an open file on this directory's file system, as far as it supports them.
     pub(super) fn set_mode_and_time(
         &self,
         file: BorrowedFd<'_>,
@@ -397,19 +398,19 @@ impl LocalDir {
             })
     }
 
-    /// Prepares the directory for being filled before it gets this mode: its owner may write to it, and others may do
-    /// no more than they may at the end.
+    /// Makes the directory writable by its owner while it is filled. Others get no more access than the final `mode`
+    /// allows.
     pub(crate) fn open_for_filling(&self, mode: u32) -> Result<(), ClientError> {
         let (existing, _) = self.attributes()?;
         let meanwhile = (existing & (mode | SET_ID)) | PRIVATE_DIRECTORY;
         if meanwhile != existing {
-            // Where this is refused, so is the mode at the end, and that is told.
+            // If this fails, so does setting the final mode, which reports the error.
             let _ = fchmod(&self.fd, Mode::from_raw_mode(meanwhile));
         }
         Ok(())
     }
 
-    /// Gives the directory its mode and time, when everything in it is done.
+    /// Sets the directory's final mode and mtime, once its contents are complete.
     pub(crate) fn set_attributes(&self, mode: u32, mtime_ns: i64) -> Result<(), ClientError> {
         let existing = self.attributes()?;
         let mode = (mode & MODE_MASK) | (existing.0 & SET_ID);
@@ -427,7 +428,7 @@ impl AsFd for LocalDir {
     }
 }
 
-/// Moves a file or directory to a name that is free.
+/// Renames a file or directory, failing if the new name exists.
 fn rename_to_free(from: &OwnedFd, name: &OsStr, to: &OwnedFd, free: &OsStr) -> Result<(), Errno> {
     match renameat_with(from, name, to, free, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOSYS) => {}

@@ -1,5 +1,5 @@
-//! What a local file system can store. Common ones are known by their type. Any other is probed with a temporary file, and
-//! judged by its appearance if it is read-only.
+//! Detects what a local file system supports. Common ones are known by their type. Others are probed with a temporary
+//! file or, if read-only, judged by the directory's mode.
 
 use std::ffi::OsStr;
 use std::os::fd::BorrowedFd;
@@ -15,7 +15,7 @@ use crate::local::dir::{mtime_ns, timestamps};
 use crate::local::unfinished::spare_name;
 
 const SECOND_NS: i64 = 1_000_000_000;
-/// The units in which file systems keep times, coarsest first.
+/// Timestamp granularities, coarsest first.
 const TIME_UNITS_NS: [i64; 6] = [2 * SECOND_NS, SECOND_NS, 10_000_000, 1_000_000, 1000, 100];
 /// A time that is a multiple of none of those units.
 const PROBE_TIME_NS: i64 = 1_700_000_001_111_111_111;
@@ -40,7 +40,7 @@ const NATIVE: [u32; 8] = [
 /// `FS_CASEFOLD_FL` of ioctl_iflags(2).
 const CASEFOLD_FLAG: u32 = 0x4000_0000;
 
-/// The abilities of one file system.
+/// The capabilities of one file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DiskProfile {
     /// Modification times are rounded to a multiple of this.
@@ -95,7 +95,7 @@ impl DiskProfile {
         }
     }
 
-    /// Tries each ability on a temporary file, and restores the directory's time.
+    /// Tests each capability on a temporary file, and restores the directory's mtime.
     fn probe(dir: BorrowedFd<'_>, before: &Stat) -> Result<Self, Errno> {
         // A user who may not restore the time must not change it.
         let time = timestamps(mtime_ns(before));

@@ -1,4 +1,4 @@
-//! The files with evidence against metadata members, in the user's state directory.
+//! Stores evidence of dishonest metadata members as files in the user's state directory.
 
 use std::path::{Path, PathBuf};
 

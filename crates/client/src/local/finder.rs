@@ -1,5 +1,5 @@
-//! Finds the local entry that a remote path stands for, as the disk is at that moment. The names of the directories on the last
-//! path are kept while those are unchanged, so that many lookups in one directory read it once.
+//! Finds the local entry that currently corresponds to a remote path. The listings of the directories on the last path
+//! are cached while they are unchanged, so that many lookups in one directory read it once.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use crate::local::dir::{EntryState, LocalDir, Seen};
 use crate::local::pairing::LocalNames;
 use crate::types::error::ClientError;
 
-/// How long names are kept. Coarse timestamps can hide a change to their directory.
+/// How long listings are cached. Coarse timestamps can hide a change to a directory.
 const FRESH_FOR: Duration = Duration::from_secs(1);
 
 pub(crate) struct Finder {
@@ -26,16 +26,16 @@ struct Level {
     read: Instant,
 }
 
-/// How far a path leads.
+/// How much of a path exists locally.
 pub(crate) struct Reach {
     /// The last entry that exists, which may be the root.
     pub(crate) last: Seen,
-    /// How many names at the end of the path do not exist.
+    /// The number of trailing components that do not exist.
     pub(crate) missing: usize,
 }
 
 impl Reach {
-    /// The kind of the entry at the whole path.
+    /// The kind of the entry, if the full path exists.
     pub(crate) fn kind(&self) -> Option<Kind> {
         (self.missing == 0).then_some(self.last.stat.kind)
     }
@@ -46,7 +46,7 @@ impl Finder {
         Self { root, levels: Vec::new() }
     }
 
-    /// Follows a relative path of remote names. Blocks.
+    /// Resolves a relative path of remote names. Blocks.
     pub(crate) fn follow(&mut self, path: &str) -> Result<Reach, ClientError> {
         let mut reach = Reach { last: self.root.itself()?, missing: path.split('/').count() };
         let (mut parent, mut spelling) = (Arc::clone(&self.root), OsString::new());

@@ -33,10 +33,10 @@ pub(crate) struct Record {
     pub(crate) seen: Sighting,
 }
 
-/// When an entry was current.
+/// When an entry was last observed to be current.
 #[derive(Clone, Copy, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Sighting {
-    /// Whatever replaces the entry has at least this log sequence.
+    /// Any op that replaces the entry has at least this log sequence.
     pub(crate) revision: u64,
     pub(crate) time_ms: u64,
     /// The cluster's retention period at that time.

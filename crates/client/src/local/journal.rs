@@ -1,7 +1,7 @@
-//! Uploads that may be interrupted: which write a file was being put with. A resumed upload seals the
-//! same bytes again under the same write id, so it only asks which of them are missing.
+//! The journal of resumable uploads, which records each upload's write ID. A resumed upload encrypts the same bytes
+//! under the same write ID, so it sends only the missing chunks.
 //!
-//! One small file for each upload, named by the hash of what is put where; removed when it is done.
+//! Each upload has one small file, named by the hash of its source and destination, and removed on completion.
 //!
 //! ```text
 //! file = borsh { format: u8 = 1, length: u64, mtime_ns: i64, write: [u8; 16] }
@@ -21,23 +21,23 @@ use crate::local::state_dir::{make_parent, read_if_there};
 use crate::types::error::ClientError;
 
 const FORMAT: u8 = 1;
-/// A shorter file is simply put again.
+/// Smaller files are not journalled: they are simply uploaded again.
 pub(crate) const JOURNALED_BYTES_MIN: u64 = 4 << 20;
 
-/// The journal of one user in one cluster; none is kept where nothing is remembered.
+/// The journal of one user in one cluster. Disabled if there is no state directory.
 #[derive(Clone)]
 pub(crate) struct Journal(Option<PathBuf>);
 
-/// One upload: what is put where, and in which state it was when it was first put.
+/// The journal entry of one upload.
 pub(crate) struct Upload {
     path: Option<PathBuf>,
-    /// The write to put it with.
+    /// The write ID to upload with.
     pub(crate) write: WriteId,
-    /// Whether an earlier attempt used it.
+    /// Whether an earlier attempt used this write ID.
     pub(crate) resumed: bool,
 }
 
-/// What tells one state of a local file from another.
+/// The length and mtime by which changes to a local file are detected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Stamp {
     pub(crate) length: u64,
@@ -49,7 +49,7 @@ impl Journal {
         Self(path)
     }
 
-    /// Begins an upload, or takes up the one that was interrupted. Blocks.
+    /// Starts an upload, or resumes an interrupted one if the file is unchanged. Blocks.
     pub(crate) fn begin(
         &self,
         local: &Path,
@@ -63,7 +63,7 @@ impl Journal {
             std::path::absolute(local).map_err(|error| ClientError::local("name", local, error))?;
         let named = encode(&(remote.to_string(), absolute.as_os_str().as_encoded_bytes()));
         let path = dir.join(Hash::of("coffer/v1/client/upload", &named).to_string());
-        // A journal entry that cannot be read stands for an upload that cannot be resumed.
+        // If the entry cannot be decoded, the upload starts again.
         let existing = read_if_there(&path)?
             .and_then(|bytes| decode::<(u8, u64, i64, WriteId)>("upload", &bytes).ok());
         if let Some((FORMAT, length, mtime_ns, write)) = existing
@@ -78,14 +78,14 @@ impl Journal {
 }
 
 impl Upload {
-    /// Starts over with a new write. Blocks.
+    /// Restarts the upload with a new write ID. Blocks.
     pub(crate) fn renew(&mut self, stamp: Stamp) -> Result<(), ClientError> {
         self.write = write_id();
         self.resumed = false;
         self.record(stamp)
     }
 
-    /// The upload is done, or will not be resumed. Blocks.
+    /// Removes the entry of an upload that is complete or abandoned. Blocks.
     pub(crate) fn finish(self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         match fs::remove_file(path) {

@@ -41,7 +41,7 @@ pub(crate) struct KnownLog {
     pub(crate) confirmed: Option<SignedStatement>,
     /// Heads and writes, oldest first.
     pub(crate) pending: Vec<Claim>,
-    /// Since when nothing pending has been confirmed, in ms since the Unix epoch.
+    /// When pending claims last made progress, in ms since the Unix epoch.
     pub(crate) pending_since_ms: u64,
     /// Writes that were never checked, because too many were pending.
     pub(crate) dropped: u64,
@@ -62,7 +62,8 @@ impl KnownLog {
             .map_err(|error| ClientError::local("write", path, error))
     }
 
-    /// What remains after a recovery with `common` entries. Members cannot confirm the claims of another timeline.
+    /// The state that survives a recovery which keeps `common` entries. Members cannot confirm claims from another
+    /// timeline.
     pub(crate) fn until(self, common: u64) -> Self {
         Self {
             confirmed: self.confirmed.filter(|signed| signed.head.size <= common),
@@ -102,7 +103,7 @@ impl KnownLog {
         }
     }
 
-    /// Adopts what other processes have added or settled since the file had the claims `before`.
+    /// Merges the claims that other processes have added or settled since the file held the claims `before`.
     pub(crate) fn merge(&mut self, stored: &Self, before: &BTreeSet<ClaimId>) {
         let (now, own) = (stored.ids(), self.ids());
         self.pending.retain(|claim| now.contains(&id_of(claim)) || !before.contains(&id_of(claim)));

@@ -1,8 +1,8 @@
-//! Decides which local entry a remote name stands for. Every command uses this module, in both directions.
+//! Matches remote names to local entries. Every command uses this module, in both directions.
 //!
-//! Local names are read from the directory, never guessed. A remote name pairs with the local name that equals it in NFC. Where
-//! the disk folds case and there is none, it pairs with one that differs only in case. Each local name pairs at most once; any
-//! further remote name is a collision.
+//! Local names are read from the directory, never guessed. A remote name pairs with the local name that equals it in
+//! NFC. Failing that, on a case-insensitive disk, it pairs with one that differs only in case. Each local name pairs at
+//! most once; any further remote name is a collision.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,15 +15,15 @@ use unicode_normalization::UnicodeNormalization;
 use crate::local::dir::LocalDir;
 use crate::types::error::ClientError;
 
-/// The most entries of one directory, whose names are held in memory.
+/// Maximum entries per directory, since their names are held in memory.
 pub(crate) const NAMES_MAX: usize = 10_000_000;
 
 /// The name of a local entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LocalName {
-    /// As it is stored remotely.
+    /// The normalised name, as stored remotely.
     pub(crate) name: FileName,
-    /// As it is on the disk.
+    /// The name as spelled on disk.
     pub(crate) spelling: OsString,
 }
 
@@ -31,16 +31,16 @@ pub(crate) struct LocalName {
 #[derive(Default)]
 pub(crate) struct LocalNames {
     spellings: BTreeMap<FileName, OsString>,
-    /// The names by their lower case, if the disk folds case.
+    /// The names by their lower-case form, if the disk is case-insensitive.
     lower_case: Option<BTreeMap<String, FileName>>,
-    /// Further spellings of names in `spellings`, where the one in NFC takes precedence.
+    /// Other spellings of names in `spellings`. The NFC spelling takes precedence.
     pub(crate) twins: Vec<LocalName>,
     /// Names that cannot be stored, as text in NFC.
     pub(crate) invalid: Vec<(String, NameError)>,
 }
 
 impl LocalNames {
-    /// Blocks.
+    /// Reads the names in a directory. Blocks.
     pub(crate) fn read(dir: &LocalDir) -> Result<Self, ClientError> {
         let folds_case = dir.disk().folds_case;
         Ok(Self::new(spellings(dir)?, folds_case))
@@ -67,7 +67,7 @@ impl LocalNames {
         names
     }
 
-    /// The local name that a remote one stands for, whatever other remote names there are.
+    /// The local name that matches a remote one, ignoring other remote names.
     pub(crate) fn find(&self, remote: &FileName) -> Option<LocalName> {
         let (name, spelling) = self.spellings.get_key_value(remote).or_else(|| {
             let name = self.lower_case.as_ref()?.get(&remote.as_str().to_lowercase())?;
@@ -86,22 +86,23 @@ impl LocalNames {
     }
 }
 
-/// What a remote name corresponds to.
+/// The local match of a remote name.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Partner {
     Local(LocalName),
     Absent,
-    /// The disk cannot hold it next to another remote name.
+    /// The disk cannot distinguish it from another remote name.
     Collision,
 }
 
-/// Pairs the names of a remote directory, which arrive in any order, with those of a local one. `T` travels with each name.
+/// Pairs the names of a remote directory, which arrive in any order, with those of a local one. `T` is the caller's
+/// data for each name.
 pub(crate) struct Pairing<T> {
     pub(crate) local: LocalNames,
     paired: BTreeSet<FileName>,
-    /// Local names that a skipped remote name stands for.
+    /// Local names that match a skipped remote name.
     skipped: BTreeSet<FileName>,
-    /// For a local name, the first remote one in another case. It pairs unless the exact name follows.
+    /// For each local name, the first remote name that differs only in case. It pairs unless the exact name follows.
     waiting: BTreeMap<FileName, (T, LocalName)>,
     /// The remote names so far, fully folded, if the disk folds case.
     taken: BTreeSet<String>,
@@ -113,7 +114,7 @@ impl<T> Pairing<T> {
         Self { local, paired, skipped, waiting: BTreeMap::new(), taken: BTreeSet::new() }
     }
 
-    /// Pairs a remote name. Returns none if the result depends on later names; [`Self::finish`] then gives it.
+    /// Pairs a remote name. Returns `None` if the result depends on later names; [`Self::finish`] then returns it.
     pub(crate) fn pair(&mut self, remote: &FileName, item: T) -> Option<(T, Partner)> {
         // Some disks also equate `ß` with `ss`. Such names are never paired, but do collide.
         let is_first = self.local.lower_case.is_none()
@@ -147,7 +148,7 @@ impl<T> Pairing<T> {
         std::mem::take(&mut self.waiting).into_iter().map(pair).collect()
     }
 
-    /// Whether no remote name stands for this local one.
+    /// Whether no remote name matches this local one.
     pub(crate) fn is_unpaired(&self, local: &LocalName) -> bool {
         !self.paired.contains(&local.name) && !self.skipped.contains(&local.name)
     }
@@ -175,7 +176,8 @@ pub(crate) fn too_many_names() -> ClientError {
 mod tests {
     use super::*;
 
-    /// Gives `remote=spelling` for a pair, `remote!` for a collision, `+remote` and `-spelling` for the rest.
+    /// Formats the result: `remote=spelling` for a pair, `remote!` for a collision, and `+remote` or `-spelling` if
+    /// unpaired.
     fn paired(folds_case: bool, local: &str, remote: &str) -> String {
         let local = local.split_whitespace().map(OsString::from).collect();
         let mut pairing = Pairing::new(LocalNames::new(local, folds_case));

@@ -1,4 +1,4 @@
-//! Whether a cluster is known to sign its answers. Once it is, no answer makes this machine accept unsigned ones again.
+//! Downgrade protection: once a cluster is known to sign its answers, this machine never accepts unsigned ones again.
 //!
 //! The pin is the empty file `.signs` in the cluster's state directory.
 
@@ -19,7 +19,7 @@ pub(crate) struct SigningPin {
     path: Option<PathBuf>,
     is_required: AtomicBool,
     is_pinned: AtomicBool,
-    /// Until when signed answers are not asked for.
+    /// Signed answers are not requested until this time.
     unsupported: Mutex<Option<Instant>>,
 }
 

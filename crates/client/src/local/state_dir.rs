@@ -1,5 +1,5 @@
-//! Where the engine remembers what is not secret: which cluster a server is, how new an answer must be,
-//! and which uploads were interrupted. Losing it loses protection against rollback, nothing else.
+//! The directory of non-secret client state: cluster pins, watermarks and interrupted uploads. Losing it loses only
+//! rollback protection.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use coffer_service::files::create_private_dir;
 
 use crate::types::error::ClientError;
 
-/// The directory of everything remembered on this machine.
+/// The root of the client's state on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StateDir(Option<PathBuf>);
 
@@ -29,33 +29,33 @@ impl StateDir {
         Ok(Self(Some(base.join("coffer"))))
     }
 
-    /// Some other directory.
+    /// A state directory at `path`.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self(Some(path.into()))
     }
 
-    /// Nothing is written anywhere: what is remembered goes with the process.
+    /// No directory: state is kept in memory only.
     pub const fn nowhere() -> Self {
         Self(None)
     }
 
-    /// The path of the directory; none where nothing is written.
+    /// The directory's path, or `None` if state is kept in memory only.
     pub fn path(&self) -> Option<&Path> {
         self.0.as_deref()
     }
 
-    /// What is remembered about servers.
+    /// The directory of cluster pins.
     pub(crate) fn clusters(&self) -> Option<PathBuf> {
         Some(self.0.as_ref()?.join("clusters"))
     }
 
-    /// What is remembered for one user of one cluster.
+    /// The directory of one user of one cluster.
     pub(crate) fn of_user(&self, cluster: &ClusterId, name: &UserName) -> Option<PathBuf> {
         Some(self.0.as_ref()?.join(cluster.to_string()).join(name.as_str()))
     }
 }
 
-/// Makes the directory a file will be in.
+/// Creates a file's parent directory.
 pub(crate) fn make_parent(path: &Path) -> Result<(), ClientError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     create_private_dir(parent).map_err(|error| ClientError::local("make", parent, error))
@@ -68,7 +68,7 @@ pub(crate) fn open_lock(path: &Path) -> Result<fs::File, ClientError> {
     lock.map_err(|error| ClientError::local("open", path, error))
 }
 
-/// Tells whether a state file was replaced since the last look.
+/// Detects whether a state file was replaced since the last check.
 #[derive(Default)]
 pub(crate) struct Stamp(Option<(u64, u64, Option<SystemTime>)>);
 
@@ -79,7 +79,7 @@ impl Stamp {
     }
 }
 
-/// The content of a file that need not exist.
+/// Reads a file, or returns `None` if it does not exist.
 pub(crate) fn read_if_there(path: &Path) -> Result<Option<Vec<u8>>, ClientError> {
     match fs::read(path) {
         Ok(bytes) => Ok(Some(bytes)),

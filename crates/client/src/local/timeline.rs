@@ -1,7 +1,8 @@
-//! What a machine has verified belongs to one timeline, and each has its own directory. So a process that still runs with a login
-//! from before a recovery cannot bring back what the recovery has dropped.
+//! Verified state is kept in one directory per timeline, so that a process still running with a login from before a
+//! recovery cannot restore state that the recovery dropped.
 //!
-//! A timeline starts with what the latest earlier one knew of the entries that they have in common. That still binds the servers.
+//! A new timeline inherits the previous one's state for the log entries that they share, so rollback protection still
+//! covers those.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,10 @@
-//! What a sync takes out of a local directory is kept in it for a while: a server that hides names must not cost
-//! anybody files.
+//! The local trash keeps files that a sync removes, so that a server that hides entries cannot cause data loss.
 //!
 //! ```text
 //! <the directory that was synced>/.coffer-trash/2026-11-21T06-25-55Z/<path below the directory>
 //! ```
 //!
-//! A file system that is mounted below that directory has its own trash at its top.
+//! A file system that is mounted below that directory has its own trash at its root.
 
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -26,25 +25,26 @@ const KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 /// The trash of one sync.
 pub(crate) struct LocalTrash {
     root: Arc<LocalDir>,
-    /// The directory below the trash, named by the time of the sync.
+    /// This sync's subdirectory of the trash, named by its start time.
     run: String,
     used: Mutex<BTreeSet<PathBuf>>,
 }
 
 impl LocalTrash {
-    /// The trash in `root`. Nothing is made until something is thrown away.
+    /// The trash in `root`. It is created on first use.
     pub(crate) fn of(root: Arc<LocalDir>) -> Self {
         let now = coffer_service::clock::since_epoch();
         Self { root, run: run_name(now), used: Mutex::default() }
     }
 
-    /// Where the files that this sync removed are: one directory for each file system, outermost first.
+    /// The directories that hold this sync's removed files: one per file system, outermost first.
     pub(crate) fn places(&self) -> Vec<PathBuf> {
         let used = self.used.lock();
         used.iter().map(|top| top.join(TRASH).join(&self.run)).collect()
     }
 
-    /// Moves an entry of the directory `below` the root to the trash, if it is still in the `compared` state. Blocks.
+    /// Moves an entry of the directory at the relative path `below` to the trash, if it is still in the `compared`
+    /// state. Blocks.
     pub(crate) fn take(
         &self,
         below: &Path,
@@ -56,7 +56,7 @@ impl LocalTrash {
             dirs.push(Arc::new(dirs[dirs.len() - 1].enter(part)?));
         }
         let dir = &dirs[dirs.len() - 1];
-        // A bind mount has the device of its parent, so each directory on this device may be the top.
+        // A bind mount has its parent's device, so any directory on this device may be the mount's root.
         for (depth, top) in dirs.iter().enumerate().filter(|(_, top)| top.device() == dir.device())
         {
             let trash = self.edit(top, |top| top.private_subdirectory(TRASH))?;
@@ -87,7 +87,7 @@ impl LocalTrash {
         if Arc::ptr_eq(dir, &self.root) { edit(dir) } else { dir.edit(edit) }
     }
 
-    /// Removes for good what earlier syncs threw away long ago. Blocks.
+    /// Permanently deletes the expired trash of earlier syncs. Blocks.
     pub(crate) fn expire(&self) -> Result<(), ClientError> {
         expire_in(&self.root)
     }
@@ -102,7 +102,7 @@ fn expire_in(dir: &LocalDir) -> Result<(), ClientError> {
     let trash = dir.enter(OsStr::new(TRASH))?;
     for name in trash.names()? {
         let name = name?;
-        // What has another name was put there by somebody else.
+        // Leave entries that no sync created.
         if name.to_str().is_some_and(|run| is_run(run) && run < oldest.as_str()) {
             trash.remove(&name)?;
         }
@@ -110,7 +110,7 @@ fn expire_in(dir: &LocalDir) -> Result<(), ClientError> {
     Ok(())
 }
 
-/// The time as a name that sorts by time, and that every file system takes.
+/// Formats a time as a sortable name that is valid on every file system.
 fn run_name(since_epoch: Duration) -> String {
     let nanoseconds = i64::try_from(since_epoch.as_nanos()).unwrap_or(i64::MAX);
     utc_text(nanoseconds).replace(' ', "T").replace(':', "-")
@@ -144,7 +144,7 @@ mod tests {
         let (docs, letter) = (root.enter(OsStr::new("docs")).unwrap(), OsStr::new("letter"));
         let first = docs.seen(letter).unwrap().state;
         trash.take(Path::new("docs"), letter, first).unwrap();
-        // The same name once more, in the same second.
+        // Remove the same name again within one second.
         fs::write(place.path().join("docs/letter"), b"also mine").unwrap();
         trash.take(Path::new("docs"), letter, first).unwrap_err();
         trash.take(Path::new("docs"), letter, docs.seen(letter).unwrap().state).unwrap();

@@ -25,7 +25,7 @@ use crate::types::filter::{SPARE_PREFIX, SPARE_SUFFIX, is_spare};
 const PRIVATE_FILE: u32 = 0o600;
 /// How long an interrupted download can be resumed.
 const UNFINISHED_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Names of a directory that are searched for expired downloads.
+/// Maximum directory entries scanned for expired downloads.
 const NAMES_SEARCHED_MAX: usize = 100_000;
 
 /// A temporary name, which is unlinked on drop unless it is kept.
@@ -127,12 +127,12 @@ impl Unfinished {
         bytes.iter().any(|byte| *byte != 0).then_some(bytes)
     }
 
-    /// Leaves it for a later attempt.
+    /// Keeps the file for a later attempt to resume.
     pub(crate) fn keep(&self) {
         self.spare.keep();
     }
 
-    /// Writes bytes at an offset. What is never written is a hole.
+    /// Writes bytes at an offset. Unwritten ranges are holes.
     pub(crate) fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<(), ClientError> {
         self.file.write_all_at(bytes, offset).map_err(|error| {
             ClientError::local("write", &self.spare.dir.path().join(&self.spare.name), error)
@@ -140,13 +140,13 @@ impl Unfinished {
     }
 }
 
-/// Removes the downloads that nobody has resumed for a week, as far as possible.
+/// Removes partial downloads that were not resumed for a week. Best effort.
 pub(crate) fn forget_unfinished(dir: &LocalDir) {
     let Ok(names) = dir.names() else { return };
     let now = coffer_service::clock::since_epoch();
     let oldest = i64::try_from(now.saturating_sub(UNFINISHED_KEPT).as_nanos()).unwrap_or_default();
     for name in names.take(NAMES_SEARCHED_MAX).flatten().filter(|name| is_spare(name)) {
-        // A file that waits to be flushed already has its final modification time.
+        // Use ctime, because a file that awaits its flush already has its final mtime.
         let found = statat(dir, &name, AtFlags::SYMLINK_NOFOLLOW);
         if found.is_ok_and(|found| ctime_ns(&found) < oldest) {
             let _ = unlinkat(dir, &name, AtFlags::empty());

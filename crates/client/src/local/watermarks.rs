@@ -1,16 +1,16 @@
-//! High-water marks: what this user has seen of a cluster, so that no server can take them back.
+//! Rollback protection: high-water marks of the cluster state that this user has seen.
 //!
-//! Two marks are kept: the highest revision of the log, which every question sends along, and for each
-//! file the highest version, with the revision it was seen at (an answer from an older snapshot may
-//! show an older version). The marks outlive the process; several processes merge theirs on saving.
+//! There are two kinds: the highest log revision, which every query includes, and each file's highest version with the
+//! revision at which it was seen (an older snapshot may show an older version). Marks are persisted, and concurrent
+//! processes merge theirs on saving.
 //!
-//! A revision counts if a member has signed it. Otherwise one lying gateway could name a revision that the cluster never
-//! comes to, and every honest answer after that would seem to be too old. Only where members have never signed one, being
-//! of a former release, answers are believed. Once whole answers are signed, they take the place of positions.
+//! A revision is trusted only if a member has signed it. Otherwise a malicious gateway could report a revision that the
+//! cluster never reaches, and every honest answer would then look stale. Unsigned revisions are accepted only if
+//! members, being of an earlier release, have never signed one. Signed answers supersede signed positions.
 //!
 //! ```text
 //! seen     = borsh { format: u8 = 1, revision: u64, heads: Vec<{ inode: [u8; 16], version: u64, revision: u64 }> }
-//! position = borsh { format: u8 = 1, position }, once there is one; its revision counts, not that of the other file
+//! position = borsh { format: u8 = 1, position }, if any; its revision overrides that in `seen`
 //! ```
 
 use std::collections::HashMap;
@@ -28,15 +28,15 @@ use parking_lot::Mutex;
 use crate::local::state_dir::{Stamp, open_lock, read_if_there};
 use crate::types::error::ClientError;
 
-/// How many files are remembered; those seen longest ago are forgotten first.
+/// Maximum files tracked. The least recently seen are evicted first.
 const HEADS_MAX: usize = 16 * 1024;
-/// The marks are not written more often than this, except at the end.
+/// Minimum interval between saves, except for the final one.
 const SAVE_EVERY: Duration = Duration::from_secs(2);
 const EPOCH_MARK: &str = "coffer/v1/client/vault";
 pub(crate) const FILE: &str = "seen";
 const FORMAT: u8 = 1;
 
-/// The marks of one user in one cluster.
+/// The watermarks of one user in one cluster.
 pub(crate) struct Seen {
     path: Option<PathBuf>,
     marks: Mutex<Marks>,
@@ -52,11 +52,11 @@ struct Head {
 
 struct Marks {
     revision: u64,
-    /// Who has signed the revision.
+    /// A member's signature of the revision.
     position: Option<Position>,
     /// Whether revisions come from signed answers.
     is_signed: bool,
-    /// Marks above this revision were disproved, and must not come back from the file.
+    /// Marks above this revision were disproved, and must not be reloaded from the file.
     disproved_above: Option<u64>,
     heads: HashMap<InodeId, Head>,
     touches: u64,
@@ -97,7 +97,7 @@ impl Marks {
         }
     }
 
-    /// Takes a revision that nobody has signed, if none ever was.
+    /// Raises the revision to an unsigned value, unless a signed position is known.
     fn raise(&mut self, revision: u64) {
         if self.position.is_none() {
             self.changed |= revision > self.revision;
@@ -105,7 +105,7 @@ impl Marks {
         }
     }
 
-    /// Takes a signed revision.
+    /// Raises the revision to a signed position.
     fn believe(&mut self, position: Position) {
         if self.is_signed {
             return self.raise(position.revision);
@@ -125,7 +125,7 @@ impl Marks {
     }
 
     fn note(&mut self, inode: InodeId, version: u64, revision: u64) {
-        // A later one has not been.
+        // Clamp to the highest trusted revision.
         let revision = revision.min(self.revision);
         self.touches += 1;
         let touched = self.touches;
@@ -153,8 +153,7 @@ impl Marks {
 }
 
 impl Seen {
-    /// Reads the marks of a user; none where the user is new here. Without a path the marks last as
-    /// long as the process.
+    /// Loads a user's marks, which are empty for a new user. Without a path, they are kept in memory only.
     pub(crate) fn load(path: Option<PathBuf>) -> Result<Self, ClientError> {
         let stored = match &path {
             Some(path) => read_if_there(path)?.map(|bytes| parse(path, &bytes)).transpose()?,
@@ -164,33 +163,33 @@ impl Seen {
         Ok(Self { path, marks: Mutex::new(Marks::of(position, stored)), loaded: Mutex::default() })
     }
 
-    /// The highest revision so far.
+    /// The highest revision seen.
     pub(crate) fn revision(&self) -> u64 {
         self.lock().revision
     }
 
-    /// Takes the revision of a signed answer.
+    /// Records the revision of a signed answer.
     pub(crate) fn admit_signed(&self, revision: u64) {
         let mut marks = self.lock();
         (marks.position, marks.is_signed) = (None, true);
         marks.raise(revision);
     }
 
-    /// Forgets everything that was seen after `revision`.
+    /// Discards all marks above `revision`.
     pub(crate) fn set_back(&self, revision: u64) {
         let mut marks = self.lock();
         marks.set_back(revision);
         marks.disproved_above = Some(revision);
     }
 
-    /// Writes what was seen up to `revision` to another file. Blocks.
+    /// Writes the marks up to `revision` to another file. Blocks.
     pub(crate) fn save_until(self, revision: u64, path: PathBuf) -> Result<(), ClientError> {
         self.set_back(revision);
         Self { path: Some(path), ..self }.save()
     }
 
-    /// Checks the revision of an answer to a question that asked for at least `at_least`. `position` is a member's word on
-    /// the revision, whose signature has been checked.
+    /// Checks that an answer's revision is at least `at_least`, and records it. The caller has verified the signature
+    /// of `position`.
     pub(crate) fn check_revision(
         &self,
         answered: u64,
@@ -209,8 +208,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Checks that the current version of a file, in an answer of `revision`, is not older than one
-    /// seen before it.
+    /// Checks that a file's current version, in an answer at `revision`, is not older than one seen earlier.
     pub(crate) fn check_head(
         &self,
         inode: InodeId,
@@ -233,7 +231,8 @@ impl Seen {
         Ok(())
     }
 
-    /// The same for the key epoch of a vault. Within an epoch, a revocation comes after every other record.
+    /// Like [`Self::check_head`], for a vault's key epoch. Within an epoch, a revocation comes after every other
+    /// record.
     pub(crate) fn check_epoch(
         &self,
         vault: InodeId,
@@ -251,18 +250,19 @@ impl Seen {
         check("coffer/v1/client/revocation", 2 * u64::from(epoch) + u64::from(is_revocation))
     }
 
-    /// Whether this machine has seen that an inode had its own access list by `revision`. It never loses that list.
+    /// Whether this machine has seen that an inode had its own access list by `revision`. An inode never loses its
+    /// list.
     pub(crate) fn is_vault(&self, inode: InodeId, revision: u64) -> bool {
         let mark = mark_of(EPOCH_MARK, inode);
         self.lock().heads.get(&mark).is_some_and(|seen| seen.revision <= revision)
     }
 
-    /// Remembers a version that stands at `revision`, or a later one.
+    /// Records that a file has at least this version at `revision`.
     pub(crate) fn note_head(&self, inode: InodeId, version: u64, revision: u64) {
         self.lock().note(inode, version, revision);
     }
 
-    /// Whether it is time to save. Only one of many that ask at a time is told so, and does it for all.
+    /// Whether a save is due. Of several concurrent callers, only one gets true.
     pub(crate) fn is_due(&self) -> bool {
         let mut marks = self.lock();
         let due = marks.changed && marks.saved.elapsed() >= SAVE_EVERY;
@@ -272,13 +272,13 @@ impl Seen {
         due
     }
 
-    /// Whether what is seen can be written down, without writing anything.
+    /// Checks that the marks can be saved, without writing them.
     pub(crate) fn can_save(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         open_lock(&path.with_extension("lock")).map(drop)
     }
 
-    /// Adopts what other processes have written meanwhile. Blocks.
+    /// Merges marks that other processes have saved. Blocks.
     pub(crate) fn reload(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         let mut loaded = self.loaded.lock();
@@ -306,7 +306,7 @@ impl Seen {
         Ok(())
     }
 
-    /// Writes the marks, merged with what other processes have written meanwhile. Blocks.
+    /// Saves the marks, merged with those of other processes. Blocks.
     pub(crate) fn save(&self) -> Result<(), ClientError> {
         let Some(path) = &self.path else { return Ok(()) };
         if !self.lock().changed {
@@ -323,7 +323,7 @@ impl Seen {
             (marks.stored(), marks.position.clone(), marks.is_signed)
         };
         if is_signed {
-            // Usually there is none. One that stays only lowers the revision of the next process.
+            // The file rarely exists. If it remains, it only lowers the next process's revision.
             let _ = std::fs::remove_file(position_path(path));
         }
         let position = position.map(|position| (position_path(path), encode(&(FORMAT, position))));
@@ -346,7 +346,7 @@ fn position_path(seen: &Path) -> PathBuf {
     seen.with_file_name("position")
 }
 
-/// The latest signed revision, where there is one.
+/// Reads the latest signed position, if any.
 fn read_position(seen: &Path) -> Result<Option<Position>, ClientError> {
     let path = position_path(seen);
     let Some(bytes) = read_if_there(&path)? else { return Ok(None) };
@@ -365,7 +365,7 @@ fn parse(path: &Path, bytes: &[u8]) -> Result<Stored, ClientError> {
     Ok(stored)
 }
 
-/// Marks that cannot be read protect against nothing; whoever removes them should know.
+/// The error for an unreadable state file. It warns that deleting the file loses its rollback protection.
 pub(super) fn damaged(
     path: &Path,
     why: impl Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -437,11 +437,11 @@ mod tests {
         assert!(!seen.is_due());
         seen.lock().saved -= SAVE_EVERY;
         assert!(seen.is_due());
-        // It is still at it.
+        // The first caller has not saved yet.
         assert!(!seen.is_due());
         seen.save().unwrap();
         seen.lock().saved -= SAVE_EVERY;
-        assert!(!seen.is_due(), "nothing is new");
+        assert!(!seen.is_due(), "the marks are unchanged");
     }
 
     #[test]
@@ -452,7 +452,7 @@ mod tests {
         assert!(matches!(Seen::load(Some(path)), Err(ClientError::Local { .. })));
     }
 
-    /// Goal: one lie about the revision shuts nobody out, and takes no protection away.
+    /// A forged revision neither locks the user out nor weakens rollback protection.
     #[test]
     fn a_revision_that_nobody_signed_does_not_stay() {
         let dir = tempfile::tempdir().unwrap();
@@ -467,7 +467,7 @@ mod tests {
         first.check_head(inode(1), 3, u64::MAX).unwrap();
         assert_eq!(first.revision(), 7);
         first.save().unwrap();
-        // A program of a former release has believed it.
+        // An earlier release accepted and saved the forged revision.
         let believed = Stored { format: FORMAT, revision: u64::MAX, heads: Vec::new() };
         std::fs::write(&path, encode(&believed)).unwrap();
 

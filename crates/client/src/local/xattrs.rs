@@ -1,4 +1,5 @@
-//! Extended attributes of local files. Those of users are kept (`user.…`); the others belong to a machine and its kernel.
+//! Extended attributes of local files. Only `user.*` attributes are preserved; the others are specific to a machine and
+//! its kernel.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -8,22 +9,21 @@ use coffer_crypto::content::Xattrs;
 use rustix::fs::{XattrFlags, fgetxattr, flistxattr, flistxattr_query, fsetxattr};
 use rustix::io::Errno;
 
-/// What the names of a user's own begin with.
 pub(crate) const OF_USERS: &[u8] = b"user.";
 /// The reserved attribute in which a mount stores a user and group ID.
 pub(crate) const OWNER: &[u8] = b"coffer.owner";
-/// The longest list of names, and the longest value, that Linux gives.
+/// Linux's limit on the size of the name list and of a value.
 const BYTES_MAX: usize = 64 << 10;
 
-/// The attributes of a file; none where its file system has none. What cannot be kept is left out: the file matters more than
-/// what a program has noted beside it.
+/// Reads a file's attributes, which are empty if its file system has none. Attributes that cannot be stored are skipped
+/// with a warning, so that the file is still uploaded.
 pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
     let mut found = Xattrs::default();
     let left_out = |name: &[u8], error: &dyn Display| {
         let (path, name) = (path.display(), String::from_utf8_lossy(name));
         tracing::warn!(%error, %path, %name, "skipping extended attributes");
     };
-    // Most files have none, and say so without a buffer.
+    // Most files have none, which this call detects without a buffer.
     match flistxattr_query(file) {
         Ok(0) | Err(Errno::NOTSUP) => return found,
         Ok(_) => {}
@@ -48,7 +48,7 @@ pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
                     left_out(name, &error);
                 }
             }
-            // It was removed just now.
+            // The attribute was removed concurrently.
             Err(Errno::NODATA) => {}
             Err(error) => left_out(name, &error),
         }
@@ -56,7 +56,7 @@ pub(crate) fn read(file: &File, path: &Path) -> Xattrs {
     found
 }
 
-/// Gives a file its attributes, as far as its file system takes them.
+/// Sets a file's attributes, as far as its file system accepts them.
 pub(crate) fn write(file: &File, path: &Path, xattrs: &Xattrs) {
     for (name, value) in xattrs.iter().filter(|(name, _)| name.starts_with(OF_USERS)) {
         if let Err(error) = fsetxattr(file, name, value, XattrFlags::empty()) {

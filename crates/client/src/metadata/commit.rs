@@ -1,5 +1,5 @@
-//! Changing the directory: ops are gathered into bundles, signed, submitted, and their outcomes handed
-//! back one by one. One bundle is under way at a time, so what was handed in first is applied first.
+//! The commit path: batches ops into bundles, signs and submits them, and returns each op's outcome. One bundle is in
+//! flight at a time, so ops are applied in the order in which they were queued.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -32,33 +32,33 @@ use crate::util::batch::{Batcher, Limits, Pending, Weight};
 use crate::metadata::verify::{Members, Need, Vault};
 use crate::transport::Credentials;
 
-/// Bundles with their payloads stay below this; the limit of a submission is four times as much.
+/// Maximum size of a bundle with its payloads, a quarter of the submission limit.
 const BUNDLE_BYTES_MAX: usize = 1 << 20;
-/// How often a bundle is signed anew because log time was guessed wrong.
+/// Maximum attempts to sign a bundle when the estimate of log time is wrong.
 const TIME_ATTEMPTS: u32 = 4;
-/// How often ops are sent again because an access list has changed.
+/// Maximum resubmissions after an access list has changed.
 const LIST_ATTEMPTS: u32 = 4;
-/// What a changed slot weighs on the wire.
+/// The encoded size of one slot change.
 pub(crate) const SLOT_CHANGE_BYTES: usize = 66;
 
-/// One op with what travels beside it.
+/// An op with its payloads, ready to submit.
 #[derive(Clone)]
 pub(crate) struct PlannedOp {
     pub(crate) op: Op,
-    /// The access records it relies on; none outside of trees.
+    /// The access records that the op relies on. Empty for ops outside a directory tree.
     vaults: Vec<LeafHash>,
-    /// The id of the request, where it has one of its own.
+    /// The op's own request ID, if it needs one.
     request: Option<RequestId>,
     blobs: Vec<Vec<u8>>,
     slots: Vec<(u64, Slot)>,
-    /// Whether it encrypts a key to somebody who had no access.
+    /// Whether the op encrypts a key to a principal that had no access.
     is_grant: bool,
-    /// The name that it gives, for the record of changes.
+    /// The name that the op links, for the local change log.
     name: Option<FileName>,
 }
 
 impl PlannedOp {
-    /// An op outside of trees.
+    /// An op outside any directory tree.
     pub(crate) fn new(op: Op, blobs: Vec<Vec<u8>>) -> Self {
         Self {
             op,
@@ -71,7 +71,7 @@ impl PlannedOp {
         }
     }
 
-    /// An op on what lies in a vault.
+    /// An op on an item in `vault`.
     pub(crate) fn within(vault: &Vault, op: Op, blobs: Vec<Vec<u8>>) -> Self {
         Self { vaults: vault.cited(), ..Self::new(op, blobs) }
     }
@@ -81,28 +81,28 @@ impl PlannedOp {
         Self { vaults, ..Self::new(op, blobs) }.named(Some(request_id()))
     }
 
-    /// The same op on what lies in another vault as well.
+    /// Also cites the access records of a second vault.
     pub(crate) fn and_within(mut self, vault: &Vault) -> Self {
         self.vaults.extend(vault.cited());
         self
     }
 
-    /// The same op with the slots that it changes.
+    /// Attaches the op's slot changes.
     pub(crate) fn with_slots(self, slots: Vec<(u64, Slot)>) -> Self {
         Self { slots, ..self }
     }
 
-    /// The same op, which is sent only if a second member confirms the answers that it relies on.
+    /// Marks the op as a grant, which is sent only if a second member confirms the answers that it relies on.
     pub(crate) fn granting(self, is_grant: bool) -> Self {
         Self { is_grant, ..self }
     }
 
-    /// The same op, which gives an inode this name.
+    /// Records the name that the op links.
     pub(crate) fn linking(self, name: &FileName) -> Self {
         Self { name: Some(name.clone()), ..self }
     }
 
-    /// The op as a change that the user would miss; none for sessions, counters and steps of other changes.
+    /// The op's entry for the local change log. `None` for sessions, counters and intermediate steps.
     fn change(&self, revision: u64) -> Option<Change> {
         let (inode, directory) = match &self.op {
             Op::Create { entry, .. }
@@ -137,31 +137,31 @@ impl PlannedOp {
         Some(Change { revision, verb: self.op.verb().to_owned(), inode, linked })
     }
 
-    /// What an op that handles the keys of a share needs before it is sent.
+    /// The cross-check required before sending an op that handles a share's keys.
     fn need(&self) -> Option<Need> {
         let handles_keys =
             matches!(self.op, Op::Share { .. } | Op::Rekey { .. } | Op::Revoke { .. });
         handles_keys.then_some(if self.is_grant { Need::Confirmation } else { Need::Warn })
     }
 
-    /// The same op in a request with this id, which is applied once however often it is sent.
+    /// Sets the request ID, so that the op is applied once however often it is sent.
     pub(crate) fn named(self, request: Option<RequestId>) -> Self {
         Self { request, ..self }
     }
 
-    /// What names the content that the op makes current.
+    /// The etag of the version that the op creates.
     pub(crate) fn etag(&self, cluster: &ClusterId) -> Option<String> {
         let changes = self.op.changes().into_iter();
         let mut heads = changes.filter(|change| matches!(change.object, Object::Head(_)));
         heads.next().map(|head| head.leaf_hash(cluster).as_hash().to_string())
     }
 
-    /// What its changed slots weigh on the wire.
+    /// The encoded size of the op's slot changes.
     pub(crate) fn slot_bytes(&self) -> u64 {
         (self.slots.len() * SLOT_CHANGE_BYTES) as u64
     }
 
-    /// The version of a file that the op makes.
+    /// The inode and version number that the op creates.
     fn head(&self) -> Option<(InodeId, u64)> {
         let head = match &self.op {
             Op::Create { head, .. } => head.as_ref(),
@@ -193,7 +193,8 @@ impl PlannedOp {
         head.map(|head| (head.change.key, head.change.leaf.version))
     }
 
-    /// Where content is put. Other operations look at everything anew when an access list has changed.
+    /// The inode whose access records a content write must cite. `None` for other ops, whose callers replan after an
+    /// access change.
     fn place(&self) -> Option<InodeId> {
         match &self.op {
             Op::Create { entry, .. } => Some(entry.key.directory),
@@ -210,20 +211,18 @@ impl PlannedOp {
     }
 }
 
-/// What became of one op.
 pub(crate) type OpOutcome = Result<Outcome, Rejection>;
 
-/// Gathers ops into bundles.
+/// The queue that batches ops into bundles.
 pub(crate) struct Changes {
     connection: Arc<Connection>,
     batcher: Batcher<Vec<PlannedOp>, Vec<OpOutcome>>,
 }
 
-/// An outcome on its way.
+/// A queued op whose outcome can be awaited.
 pub(crate) struct PendingOp(Pending<Vec<OpOutcome>>);
 
 impl PendingOp {
-    /// Waits for the outcome.
     pub(crate) async fn outcome(self) -> Result<OpOutcome, ClientError> {
         let mut outcomes = self.0.answer().await?;
         outcomes.pop().ok_or(ClientError::Stopped)
@@ -231,7 +230,7 @@ impl PendingOp {
 }
 
 impl Changes {
-    /// Ops of the session of `connection`.
+    /// Starts the queue for the session of `connection`.
     pub(crate) fn start(connection: Arc<Connection>) -> Self {
         let limits = Limits {
             items_max: BUNDLE_OPS_MAX,
@@ -247,7 +246,7 @@ impl Changes {
         Self { connection, batcher }
     }
 
-    /// Hands in one op. What is handed in later is applied later.
+    /// Queues one op. Ops are applied in queue order.
     pub(crate) async fn hand_in(&self, op: PlannedOp) -> Result<PendingOp, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: op.bytes() };
         Ok(PendingOp(self.batcher.hand_in(weight, vec![op]).await?))
@@ -259,7 +258,7 @@ impl Changes {
         outcomes.pop().ok_or(ClientError::Stopped)
     }
 
-    /// Applies a few ops in one bundle, one after the other.
+    /// Applies a few ops in order, in one bundle.
     pub(crate) async fn apply_together(
         &self,
         ops: Vec<PlannedOp>,
@@ -275,7 +274,7 @@ impl Changes {
     }
 }
 
-/// Submits items of one or a few ops each, in as few bundles as hold them.
+/// Submits groups of ops in as few bundles as possible, without splitting a group.
 async fn submit_all(
     connection: &Connection,
     items: Vec<Vec<PlannedOp>>,
@@ -303,7 +302,7 @@ async fn submit_all(
                 if revision > 0 {
                     connection.admit_revision(revision, 0, &position).await?;
                 }
-                // Who has made a version has seen it.
+                // Raise the watermarks of the versions just written.
                 let made = heads.into_iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_ok());
                 for (inode, version) in made.filter_map(|(head, _)| head) {
                     connection.seen.note_head(inode, version, revision);
@@ -329,8 +328,8 @@ async fn submit_all(
     Ok(answers)
 }
 
-/// Submits ops. Where an access list has become another one since they were made, they name the present one and are sent
-/// again; servers refuse those whose keys are not good there any more. What was applied is told whatever becomes of that.
+/// Submits ops, and resubmits those rejected for a changed access list with the current list cited. Servers reject any
+/// whose keys are then stale. Ops already applied are reported even if the resubmission fails.
 async fn submit_by_present_lists(
     by: &Signing<'_>,
     key: &impl Signer,
@@ -344,7 +343,7 @@ async fn submit_by_present_lists(
         for item in late_items(ops, counts, &submitted.outcomes) {
             let mut renamed = Vec::with_capacity(item.len());
             for op in &ops[item.clone()] {
-                // Whoever has lost access is told so when looking again.
+                // A user who has lost access gets the error when the caller repeats its lookup.
                 let Ok(op) = by_present_lists(connection, op, &mut present).await else { break };
                 renamed.push(op);
             }
@@ -367,7 +366,7 @@ async fn submit_by_present_lists(
     Ok(submitted)
 }
 
-/// Those of the items, by the places of their ops, that were refused over an access list, or for want of a directory that was.
+/// The op ranges of the groups that were rejected for a changed access list, or because their parent directory was.
 fn late_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Vec<Range<usize>> {
     let (mut late, mut at) = (Vec::new(), 0);
     for count in counts {
@@ -376,7 +375,7 @@ fn late_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Ve
         let outcomes = &outcomes[item.clone()];
         let is_late = outcomes.contains(&Err(Rejection::AccessChanged))
             || !late.is_empty() && outcomes.contains(&Err(Rejection::NotFound));
-        // A request with a name of its own is answered once and for all.
+        // An op with its own request ID has a final outcome, and cannot be resubmitted.
         let can_name = |op: &PlannedOp| op.request.is_none() && op.place().is_some();
         if is_late && !outcomes.iter().any(Result::is_ok) && ops[item.clone()].iter().all(can_name)
         {
@@ -386,7 +385,7 @@ fn late_items(ops: &[PlannedOp], counts: &[usize], outcomes: &[OpOutcome]) -> Ve
     late
 }
 
-/// The same op, relying on the access lists that count there now.
+/// A copy of the op that cites the current access records of its target.
 async fn by_present_lists(
     connection: &Connection,
     op: &PlannedOp,
@@ -398,7 +397,7 @@ async fn by_present_lists(
         Some(lists) => lists.clone(),
         None => {
             let mut vaults = connection.records_to_cite(place).await;
-            // The file is not there yet, but the vault that it is for is.
+            // The file does not exist yet, but its vault does.
             if let (Err(ClientError::NotFound { .. }), Some(known)) =
                 (&vaults, op.vaults.iter().find_map(record))
             {
@@ -414,13 +413,13 @@ async fn by_present_lists(
     if let Op::Create { entry, .. } = &op.op {
         present.insert(entry.leaf.inode, lists.clone());
     }
-    // The home of the user has no record of this kind.
+    // Keep citations without a known record: they refer to the user's own home.
     let home = op.vaults.iter().filter(|hash| record(hash).is_none()).copied();
     let vaults = lists.into_iter().chain(home).take(VAULTS_RELIED_MAX).collect();
     Ok(PlannedOp { vaults, ..op.clone() })
 }
 
-/// Whether a bundle of these ops has room for more.
+/// Whether `more` fits in a bundle with `ops`.
 fn fits(ops: &[PlannedOp], more: &[PlannedOp]) -> bool {
     let is_named = ops.iter().chain(more).any(|op| op.request.is_some());
     ops.is_empty()
@@ -434,7 +433,7 @@ fn vaults<'a>(ops: impl IntoIterator<Item = &'a PlannedOp>) -> BTreeSet<LeafHash
     ops.into_iter().flat_map(|op| op.vaults.iter().copied()).collect()
 }
 
-/// Who signs, and what it takes to submit.
+/// The signer's identity and the connection state needed to submit a bundle.
 pub(crate) struct Signing<'a> {
     pub(crate) members: &'a Members,
     pub(crate) session: Option<&'a Credentials>,
@@ -443,16 +442,16 @@ pub(crate) struct Signing<'a> {
     pub(crate) clock: &'a LogClock,
 }
 
-/// What became of a bundle.
+/// The result of submitting a bundle.
 pub(crate) struct Submitted {
-    /// One for each op.
+    /// One outcome per op.
     pub(crate) outcomes: Vec<OpOutcome>,
-    /// The revision after it, and what a member signed of that.
+    /// The revision after the bundle, and a member's signature of it.
     pub(crate) revision: u64,
     pub(crate) position: Bytes,
 }
 
-/// Signs and submits one bundle. The request id stays the same however often it is signed, so the bundle is applied once.
+/// Signs and submits one bundle. The request ID is kept when it is signed again, so the bundle is applied once.
 pub(crate) async fn submit(
     by: &Signing<'_>,
     key: &impl Signer,
@@ -508,7 +507,7 @@ pub(crate) async fn submit(
             Err(status) => status,
         };
         match bundle_rejection(&status) {
-            // Log time was guessed wrong; now it is known.
+            // The estimate of log time was wrong. Correct it and retry.
             Some(BundleRejection::Expired(time)) => {
                 if !by.clock.note(time.unix_ms()) {
                     let differs = clock::differs(Some(time.unix_ms()));
@@ -516,7 +515,7 @@ pub(crate) async fn submit(
                 }
                 last = Some(BundleRejection::Expired(time));
             }
-            // The same answer as where one op was judged by a list that has changed: look again.
+            // Report it like a per-op access change, so that callers repeat their lookup.
             Some(BundleRejection::VaultChanged) => {
                 let outcomes = ops.iter().map(|_| Err(Rejection::AccessChanged)).collect();
                 return Ok(Submitted { outcomes, revision: 0, position: Bytes::new() });
@@ -540,8 +539,7 @@ fn unpack(planned: &[PlannedOp]) -> (Vec<Op>, Payloads) {
     (ops, payloads)
 }
 
-/// A conflict with the very leaf the op was to set is no conflict: an earlier attempt was applied, and
-/// its answer lost.
+/// Treats a conflict with the op's own leaf as success: an earlier attempt was applied, but its response was lost.
 fn settle(cluster: &ClusterId, op: &Op, outcome: OpOutcome) -> OpOutcome {
     if let Err(Rejection::Conflict { object, current: Some(current) }) = &outcome {
         let ours = op

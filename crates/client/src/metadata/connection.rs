@@ -1,5 +1,4 @@
-//! A session's connection to its cluster: transport, credentials, and what is known so far about time, revisions and
-//! authors.
+//! A session's connection to its cluster: transport, credentials, log clock, watermarks and verified identities.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,28 +17,27 @@ use crate::transport::{Credentials, Transport};
 use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
 
-/// A session's connection to its cluster.
 pub(crate) struct Connection {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) cluster: ClusterId,
     pub(crate) members: Members,
     pub(crate) principal: PrincipalId,
     pub(crate) login: RwLock<Arc<Login>>,
-    /// Opens what is sealed to the user.
+    /// Decrypts keys that are encrypted to the user.
     pub(crate) hpke: HpkeSecret,
-    /// Open what was sealed to the user before the keys were renewed.
+    /// The user's decryption keys from before each key rotation.
     pub(crate) former_hpke: Vec<HpkeSecret>,
     pub(crate) clock: LogClock,
     pub(crate) seen: Arc<Seen>,
     pub(crate) verifier: Verifier,
     pub(crate) people: People,
-    /// Held by whoever asks for identities.
+    /// Serialises identity fetches.
     pub(crate) proving: tokio::sync::Mutex<()>,
-    /// The homes of the groups that the user is in: their keys open what is shared with a group.
+    /// The homes of the user's groups. Their keys decrypt what is shared with each group.
     pub(crate) groups: Mutex<BTreeMap<PrincipalId, Arc<Vault>>>,
 }
 
-/// What authenticates calls. A later login of the same user can replace it.
+/// The credentials that authenticate calls. A later login of the same user can replace them.
 pub(crate) struct Login {
     pub(crate) credentials: Credentials,
     pub(crate) certificate: SignedCertificate,
@@ -50,8 +48,8 @@ impl Connection {
         Arc::clone(&self.login.read())
     }
 
-    /// Checks the revision of an answer to a question that asked for at least `at_least`, and remembers it as far as a
-    /// member has signed it. Members of former releases sign none.
+    /// Checks that an answer's revision is at least `at_least`, verifies its signed position, and raises the watermark.
+    /// Members of earlier releases sign no positions.
     pub(crate) async fn admit_revision(
         &self,
         revision: u64,

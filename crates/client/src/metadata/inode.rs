@@ -1,8 +1,8 @@
-//! Inodes with their opened keys: what a verified entry becomes once the directory's key has opened its
-//! name and its wrap, and how a new entry is sealed.
+//! Inodes with their decrypted keys. Decrypts the name and wrapped key of a verified entry with its directory's key,
+//! and encrypts new entries.
 //!
-//! A file or directory gets another key when somebody has lost access who knows the present one. What was sealed before
-//! stays as it is, so the former keys are kept beside the latest.
+//! A file's or directory's key is rotated when a user who knows it loses access. Existing data is not re-encrypted, so
+//! previous keys are kept beside the latest.
 
 use std::sync::Arc;
 
@@ -32,31 +32,31 @@ use crate::types::directory_id::DirectoryId;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
 
-/// The generation of the key that something new has.
+/// The key generation of a new inode.
 pub(crate) const FIRST_KEY: u32 = 1;
 
-/// A directory whose keys are open.
+/// A directory with its decrypted keys.
 pub(crate) struct Directory {
     pub(crate) inode: InodeId,
-    /// Its latest keys.
+    /// The latest keys.
     pub(crate) secret: DirectorySecret,
-    /// Their generation.
+    /// The generation of `secret`.
     pub(crate) generation: u32,
     former: Vec<(u32, DirectorySecret)>,
-    /// The vault it lies in.
+    /// The vault that contains the directory.
     pub(crate) vault: Arc<Vault>,
-    /// Whether somebody who has lost access knows the latest keys, so that they are renewed before anything is sealed.
+    /// Whether a revoked user knows the latest keys. If so, they must be rotated before anything is encrypted.
     pub(crate) is_exposed: bool,
 }
 
 impl Directory {
-    /// One whose keys nobody has renewed.
+    /// A directory whose keys were never rotated.
     pub(crate) fn new(inode: InodeId, secret: DirectorySecret, vault: &Arc<Vault>) -> Self {
         let vault = Arc::clone(vault);
         Self { inode, secret, generation: FIRST_KEY, former: Vec::new(), vault, is_exposed: false }
     }
 
-    /// The root of a home, whose key is of this generation, with those before it.
+    /// The root of a home, with its current key generation and all previous keys.
     pub(crate) fn of_home(
         inode: InodeId,
         (generation, secret): (u32, DirectorySecret),
@@ -67,17 +67,17 @@ impl Directory {
         Self { generation, former, ..Self::new(inode, secret, vault) }
     }
 
-    /// One that cannot be opened: what is shared by itself lies in it.
+    /// A placeholder for the inaccessible parent of a directly shared item.
     pub(crate) fn out_of_reach(vault: &Arc<Vault>) -> Self {
         Self::new(InodeId::from_bytes([0; 16]), DirectorySecret::generate(), vault)
     }
 
-    /// Whether it is such a directory.
+    /// Whether this is the placeholder from [`Self::out_of_reach`].
     pub(crate) fn is_out_of_reach(&self) -> bool {
         self.inode == InodeId::from_bytes([0; 16])
     }
 
-    /// Its identifier by the current key.
+    /// The directory's identifier, which commits to its current key.
     pub(crate) fn id(&self, cluster: &ClusterId) -> DirectoryId {
         let Self { inode, generation, .. } = *self;
         DirectoryId {
@@ -104,7 +104,7 @@ impl Directory {
         (self.generation, self.secret.seal_name(&context, &random_bytes(), name))
     }
 
-    /// The same with the oldest known key, which servers that were set back still provide.
+    /// Like [`Self::seal_name`], with the oldest known key, which remains available after a server rollback.
     pub(crate) fn seal_name_lastingly(
         &self,
         cluster: &ClusterId,
@@ -142,7 +142,7 @@ impl Directory {
     }
 }
 
-/// The keys of a file.
+/// A file's current and previous keys.
 pub(crate) struct FileKeys {
     generation: u32,
     latest: FileKey,
@@ -150,17 +150,17 @@ pub(crate) struct FileKeys {
 }
 
 impl FileKeys {
-    /// Those of a new file.
+    /// The keys of a new file.
     pub(crate) const fn new(key: FileKey) -> Self {
         Self { generation: FIRST_KEY, latest: key, former: Vec::new() }
     }
 
-    /// The latest, with which everything new is sealed.
+    /// The latest key, which encrypts all new data.
     pub(crate) const fn latest(&self) -> &FileKey {
         &self.latest
     }
 
-    /// Its generation.
+    /// The generation of the latest key.
     pub(crate) const fn generation(&self) -> u32 {
         self.generation
     }
@@ -177,7 +177,7 @@ impl FileKeys {
 
 fn unknown_key(generation: u32, latest: u32) -> ClientError {
     if generation > latest {
-        // It was renewed after its keys were asked for.
+        // The key was rotated after it was fetched.
         return ClientError::Conflict { what: "a key".to_owned() };
     }
     ClientError::tampered(format!("the key of generation {generation} is missing"))
@@ -201,12 +201,12 @@ fn file_key(key: (u32, ChildSecret)) -> Result<(u32, FileKey), ClientError> {
     }
 }
 
-/// The keys behind a name.
+/// The decrypted keys of an entry.
 #[derive(Clone)]
 pub(crate) enum Secret {
     Directory(Arc<Directory>),
     File(Arc<FileKeys>),
-    /// It has an access list of its own, and this user is not on it.
+    /// The item has its own access list, which excludes this user.
     Closed,
 }
 
@@ -220,7 +220,7 @@ impl Secret {
             .is_ok_and(|own| commitment(own) == commitment(key))
     }
 
-    /// The keys, where the user has them.
+    /// The keys, or `Denied` if the user has none.
     pub(crate) fn keys(&self) -> Result<Keys<'_>, ClientError> {
         match self {
             Self::Directory(directory) => Ok(Keys::Directory(directory)),
@@ -230,12 +230,12 @@ impl Secret {
     }
 }
 
-/// The keys of a file or directory, where it does not matter which it is.
+/// A borrowed view of a file's or directory's keys.
 #[derive(Clone, Copy)]
 pub(crate) enum Keys<'a> {
     Directory(&'a Directory),
     File(&'a FileKeys),
-    /// Of something that is being made.
+    /// The first key of an inode that is being created.
     New(ObjectKey<'a>),
 }
 
@@ -259,7 +259,7 @@ impl<'a> Keys<'a> {
     }
 }
 
-/// Keys that were opened: the latest, and those before it.
+/// An inode's decrypted keys, current and previous.
 pub(crate) struct Opened {
     pub(crate) generation: u32,
     pub(crate) latest: ChildSecret,
@@ -267,33 +267,33 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    /// All of them with their generations, the latest first.
+    /// All keys with their generations, latest first.
     pub(crate) fn all(&self) -> impl DoubleEndedIterator<Item = (u32, &ChildSecret)> {
         let former = self.former.iter().map(|(generation, secret)| (*generation, secret));
         std::iter::once((self.generation, &self.latest)).chain(former)
     }
 }
 
-/// A name that was found, with what was asked for of its inode.
+/// A verified directory entry, with the requested parts of its inode.
 #[derive(Clone)]
 pub(crate) struct Found {
     pub(crate) key: EntryKey,
     pub(crate) entry: EntryLeaf,
     pub(crate) hash: LeafHash,
-    /// Who gave the name to it.
+    /// The user who created the entry.
     pub(crate) author: PrincipalId,
 
     pub(crate) name: FileName,
     pub(crate) secret: Secret,
-    /// The vault it lies in.
+    /// The vault that contains the item.
     pub(crate) vault: Arc<Vault>,
-    /// Whether its keys are to be renewed before anything is sealed with them.
+    /// Whether the keys must be rotated before anything is encrypted with them.
     pub(crate) is_exposed: bool,
     pub(crate) attrs: Option<Checked<AttrsLeaf>>,
     pub(crate) head: Option<Checked<HeadLeaf>>,
     pub(crate) pages: Vec<Bytes>,
     pub(crate) ticket: Bytes,
-    /// Versions that the name had counted before those of this file; of a tombstone, before those of the next.
+    /// The number of versions at this name before this file's. For a tombstone, before the next file's.
     pub(crate) versions_before: u64,
 }
 
@@ -302,7 +302,7 @@ impl Found {
         self.entry.state == EntryState::Live
     }
 
-    /// Whether it has an access list of its own that the user is not on.
+    /// Whether the item has its own access list, which excludes the user.
     pub(crate) fn is_closed(&self) -> bool {
         matches!(self.secret, Secret::Closed)
     }
@@ -311,24 +311,24 @@ impl Found {
         self.entry.inode
     }
 
-    /// Whether it is the directory in a home where messages are.
+    /// Whether this is a home's messages directory.
     pub(crate) fn has_messages(&self) -> bool {
         self.entry.is_vault_root()
             && self.name.as_str() == MESSAGES
             && self.key.directory == self.vault.home()
     }
 
-    /// The number of its current version at this name; 0 of a directory.
+    /// The current version's number at this name, or 0 for a directory.
     pub(crate) fn version(&self) -> u64 {
         self.head.as_ref().map_or(0, |head| self.versions_before + head.leaf.version)
     }
 
-    /// What names this content, or a directory as a name.
+    /// The etag: the hash of a file's head leaf, or of a directory's entry.
     pub(crate) fn etag(&self) -> String {
         self.head.as_ref().map_or(self.hash, |head| head.hash).as_hash().to_string()
     }
 
-    /// What the name will have counted when it gets something else.
+    /// The number of versions at this name so far, from which a successor continues.
     pub(crate) fn versions_so_far(&self) -> u64 {
         match (self.is_live(), &self.head) {
             (false, _) => self.versions_before,
@@ -356,7 +356,7 @@ impl Found {
     }
 }
 
-/// Opened keys as those of a file or directory, whichever the entry says.
+/// Converts decrypted keys to file or directory keys, checking them against the entry's kind.
 pub(crate) fn keys_of(
     inode: InodeId,
     kind: Kind,
@@ -380,7 +380,7 @@ pub(crate) fn keys_of(
     }
 }
 
-/// The latest key behind an entry, as it is wrapped for a directory, with its generation.
+/// Unwraps an entry's key with its directory's key. Returns it with its generation.
 pub(crate) fn child_secret(
     cluster: &ClusterId,
     directory: &Directory,
@@ -396,15 +396,15 @@ pub(crate) fn child_secret(
     Ok((generation, directory.of(entry.generation)?.unwrap(&context, wrap)?))
 }
 
-/// What a new entry says of the key behind it.
+/// The key to wrap in a new entry.
 pub(crate) enum Wrapped<'a> {
-    /// The key of this generation.
+    /// A key and its generation.
     Key(u32, &'a ChildSecret),
-    /// Nothing: it is the root of a vault.
+    /// No key: the entry is the root of a vault.
     VaultRoot,
 }
 
-/// A live entry for `inode` under `name`, and the sealed name that travels beside it.
+/// Builds a live entry for `inode` under `name`, and the encrypted name that is its payload.
 pub(crate) fn seal_entry(
     cluster: &ClusterId,
     directory: &Directory,
@@ -439,7 +439,7 @@ pub(crate) fn seal_entry(
     (leaf, sealed_name)
 }
 
-/// Opens verified attributes.
+/// Decrypts verified attributes.
 pub(crate) fn open_attributes(
     cluster: &ClusterId,
     inode: InodeId,
@@ -451,7 +451,7 @@ pub(crate) fn open_attributes(
     Ok(Attrs::decode(&open_attrs(key, &context, &attrs.payload)?)?)
 }
 
-/// Seals attributes, with the payload that travels beside the leaf.
+/// Encrypts attributes, and returns their leaf and payload.
 pub(crate) fn seal_attributes(
     cluster: &ClusterId,
     inode: InodeId,
@@ -465,7 +465,7 @@ pub(crate) fn seal_attributes(
     (AttrsLeaf { payload: payload_hash(&payload), generation }, payload)
 }
 
-/// Opens what a verified version carries, and checks that its length fits its slots.
+/// Decrypts a verified version's metadata, and checks that its length matches its slot count.
 pub(crate) fn open_version_info(
     cluster: &ClusterId,
     inode: InodeId,
@@ -486,7 +486,7 @@ pub(crate) fn open_version_info(
     Ok(info)
 }
 
-/// Seals what a version carries.
+/// Encrypts a version's metadata.
 pub(crate) fn seal_version_info(
     cluster: &ClusterId,
     inode: InodeId,
@@ -506,7 +506,7 @@ pub(crate) fn plain_attrs(mode: u32, mtime_ns: i64) -> Attrs {
     Attrs { mode: Mode::from_bits(mode), mtime_ns, xattrs: Xattrs::default() }
 }
 
-/// What a leaf of a name is called.
+/// The tombstone that deletes an entry, and its leaf hash.
 pub(crate) fn tombstone(
     cluster: &coffer_model::id::ClusterId,
     found: &Found,
@@ -518,11 +518,11 @@ pub(crate) fn tombstone(
     (leaf, hash)
 }
 
-/// A name in a directory that exists.
+/// The result of looking up a name in an existing directory.
 pub(crate) struct Located {
     pub(crate) parent: Arc<Directory>,
     pub(crate) name: FileName,
-    /// What stands under the name: live, a tombstone, or nothing.
+    /// The live entry or tombstone at the name, if any.
     pub(crate) found: Option<Found>,
 }
 
@@ -532,18 +532,18 @@ impl Located {
         self.found.as_ref().filter(|found| found.is_live())
     }
 
-    /// What stands under the name, if it is live.
+    /// The live entry, or `NotFound`.
     pub(crate) fn live(self, path: &RemotePath) -> Result<Found, ClientError> {
         self.found.filter(Found::is_live).ok_or_else(|| ClientError::not_found(path))
     }
 }
 
-/// Mode, times, and the current version without slots.
+/// Requests the attributes and the current version, without slots.
 pub(crate) fn attrs_and_head() -> pb::Want {
     pb::Want { attrs: true, head: true, ..pb::Want::default() }
 }
 
-/// What is wanted beyond the name.
+/// Requests only the entry.
 pub(crate) fn nothing() -> pb::Want {
     pb::Want::default()
 }
@@ -554,7 +554,7 @@ pub(crate) fn join(directory: &RemotePath, name: &FileName) -> Result<RemotePath
 }
 
 impl Metadata {
-    /// What is known about a verified name.
+    /// Decrypts a verified entry's metadata into a [`Stat`].
     pub(crate) fn describe(&self, found: &Found) -> Result<Stat, ClientError> {
         let (cluster, inode) = (&self.connection().cluster, found.inode());
         let mut stat = Stat {

@@ -1,5 +1,5 @@
-//! Whom the user has met: a name stands for the identity it had then, and for those that this one has signed for since. A server
-//! that puts another key in its place is found out.
+//! Pins other users' identities (trust on first use). A name stays bound to the identity first seen for it, and to
+//! successors that this identity has signed, so a server that substitutes a key is detected.
 //!
 //! ```text
 //! people = borsh { format: u8 = 1, people: Vec<{ name: String, principal: [u8; 16], identity: [u8; 32] }> }
@@ -26,7 +26,7 @@ const FORMAT: u8 = 1;
 
 type Known = BTreeMap<UserName, (Option<PrincipalId>, PublicKey)>;
 
-/// The identities of other people, by name. All processes of a user on one machine share them.
+/// Pinned identities, by name. All of a user's processes on one machine share them.
 pub(crate) struct People {
     path: Option<PathBuf>,
     own_name: UserName,
@@ -35,8 +35,8 @@ pub(crate) struct People {
 }
 
 impl People {
-    /// The user, those that were met on this machine, and those in the keyring. This machine knows best: a new key is accepted or
-    /// renewed here first, and reaches the keyring with the next login.
+    /// Loads the user's own identity and the pins from this machine and the keyring. Local pins take precedence: a new
+    /// key is accepted here first, and reaches the keyring at the next login.
     pub(crate) fn load(
         path: Option<PathBuf>,
         (own_name, own_principal, own_identity): (&UserName, PrincipalId, PublicKey),
@@ -74,7 +74,7 @@ impl People {
         known.get(name).map(|(_, identity)| *identity)
     }
 
-    /// All of them, for the keyring.
+    /// All pins, for storing in the keyring.
     pub(crate) fn pins(&self) -> Vec<Pin> {
         let known = self.known.lock();
         let pin = |(name, (_, identity)): (&UserName, &(Option<PrincipalId>, PublicKey))| Pin {
@@ -84,7 +84,7 @@ impl People {
         known.iter().map(pin).collect()
     }
 
-    /// Whether a record agrees with the pins of its name and of its id.
+    /// Whether a record agrees with the pins for its name and its ID.
     pub(crate) fn allows(
         &self,
         name: &UserName,
@@ -100,7 +100,7 @@ impl People {
         }))
     }
 
-    /// Checks somebody's identity against the one that was met, or remembers it.
+    /// Checks an identity against its pin, or pins it on first use.
     pub(crate) fn meet(&self, met: &Principal) -> Result<(), ClientError> {
         if self.current()?.get(&met.name) == Some(&(Some(met.id), met.identity)) {
             return Ok(());
@@ -161,7 +161,7 @@ fn read(path: &Path) -> Result<Vec<(UserName, PrincipalId, PublicKey)>, ClientEr
 }
 
 impl Metadata {
-    /// The user or group with a name, whose identity is the one that was met first.
+    /// Looks up a user or group by name, and checks or creates its pin.
     pub(crate) async fn meet(&self, name: &UserName) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         let found = self.connection().principal_named(name).await?;
@@ -169,7 +169,7 @@ impl Metadata {
         self.admit(met).await
     }
 
-    /// The same by id.
+    /// Like [`Self::meet`], by ID.
     pub(crate) async fn meet_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
         let _guard = self.connection().members.guard();
         self.admit(self.principal_by_id(id).await?).await
@@ -177,7 +177,7 @@ impl Metadata {
 
     async fn admit(&self, met: Principal) -> Result<Principal, ClientError> {
         self.pin(&met).await?;
-        // A group's founder has signed for its first members, and may be somebody the user knows.
+        // A group's creator signed its first members, and may already be pinned.
         if let Some(founder) = self.connection().verifier.founder(met.id) {
             self.pin(&self.principal_by_id(founder).await?).await?;
         }
@@ -202,7 +202,7 @@ impl Metadata {
         found.ok_or_else(|| ClientError::tampered("a user record is missing"))
     }
 
-    /// The user or group with an id.
+    /// Looks up a user or group by ID.
     pub(crate) async fn principal_by_id(&self, id: PrincipalId) -> Result<Principal, ClientError> {
         self.principals(&[id]).await?.pop().ok_or(ClientError::Stopped)
     }

@@ -1,4 +1,4 @@
-//! What others have shared with the user: the roots from which paths in their homes are resolved.
+//! Lists and caches the shares that the user can access: the roots from which paths in other homes are resolved.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -81,17 +81,17 @@ impl Metadata {
         self.report_failures(self.own_shares().await?)
     }
 
-    /// The same for the published folders.
+    /// Like [`Self::listed_roots`], for published folders.
     pub(crate) async fn listed_public_roots(&self) -> Result<Arc<Vec<SharedRoot>>, ClientError> {
         self.report_failures(self.public_shares().await?)
     }
 
-    /// The same for the shares that list a user or group, as far as this user may know them.
+    /// Like [`Self::listed_roots`], for the visible shares whose access list includes `listed`.
     pub(crate) async fn shares_of(
         &self,
         listed: PrincipalId,
     ) -> Result<Vec<SharedRoot>, ClientError> {
-        // The keys of the user's groups open what is shared with them.
+        // Load the user's group keys first: they decrypt what is shared with those groups.
         self.own_shares().await?;
         self.report_failures(self.shares_listing(listed).await?).map(Arc::unwrap_or_clone)
     }
@@ -171,7 +171,7 @@ impl Metadata {
         Ok(ShareList { roots: Arc::new(highest_roles(roots)), failures })
     }
 
-    /// A file that is shared by itself, as if it had been found by its name. Its directory cannot be opened.
+    /// Builds a lookup result for a directly shared file, whose directory the user cannot open.
     pub(crate) async fn shared_file(
         &self,
         root: &SharedRoot,
@@ -230,7 +230,7 @@ impl Metadata {
     }
 }
 
-/// Each share once, with the highest of the roles that lead to it, ordered by path.
+/// Deduplicates shares, keeping the highest role for each, and sorts them by path.
 pub(crate) fn highest_roles(roots: Vec<SharedRoot>) -> Vec<SharedRoot> {
     let mut best: BTreeMap<InodeId, SharedRoot> = BTreeMap::new();
     for root in roots {
@@ -243,5 +243,5 @@ pub(crate) fn highest_roles(roots: Vec<SharedRoot>) -> Vec<SharedRoot> {
     roots
 }
 
-/// The name of the directory.
+/// The directory in a home that holds published folders.
 pub(crate) const PUBLIC: &str = "public";

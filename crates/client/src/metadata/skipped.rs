@@ -1,5 +1,5 @@
-//! Items of a listing that fail verification. Any user can share a damaged item with another, so one must not hide the rest; but
-//! none is left out silently.
+//! Records listing items that fail verification. Any user can share a corrupt item with another, so one failure must
+//! not hide the rest of a listing, but none is omitted silently.
 
 use std::sync::Arc;
 
@@ -8,13 +8,13 @@ use parking_lot::Mutex;
 use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
-/// Failures that are kept for the report; the first ones say enough.
+/// Maximum failures kept for the report.
 const SKIPPED_MAX: usize = 100;
 
 pub(super) type Skipped = Arc<Mutex<Vec<ClientError>>>;
 
 impl Metadata {
-    /// The same view, whose listings skip what fails verification.
+    /// A copy of this view whose listings skip items that fail verification.
     pub(crate) fn tolerant(&self) -> Self {
         Self { skipped: Some(Skipped::default()), ..self.clone() }
     }

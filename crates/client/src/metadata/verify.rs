@@ -58,31 +58,31 @@ pub(crate) use self::vault::Vault;
 pub(crate) use self::{proofs::Proven, query::object_query};
 use crate::types::error::ClientError;
 
-/// Headers whose signature was checked; many ops share one.
+/// Cache size for verified bundle headers. Many ops share one.
 const HEADERS_REMEMBERED: usize = 8192;
-/// Sessions whose certificate was checked.
+/// Cache size for verified session certificates.
 const SESSIONS_REMEMBERED: usize = 4096;
 
-/// Access records that were checked.
+/// Cache size for verified access records.
 const RECORDS_REMEMBERED: usize = 4096;
-/// Pages of previous keys, of up to 1 MiB each.
+/// Cache size for pages of previous keys, of up to 1 MiB each.
 const KEY_PAGES_REMEMBERED: usize = 16;
 
-/// Checks what servers hand out in one cluster.
+/// Verifies the records that one cluster's servers return, and caches the results.
 pub(crate) struct Verifier {
     cluster: ClusterId,
     headers: BoundedCache<Hash, ()>,
     sessions: BoundedCache<CertificateHash, Arc<Certificate>>,
-    /// The keys that sign for somebody: that of the registration, and each that took the place of the one before.
+    /// Each principal's signing keys: the one it registered with, and each successor.
     identities: Mutex<BTreeMap<PrincipalId, Vec<Identity>>>,
-    /// Users of whom another key was named than is known: they may have renewed theirs.
+    /// Users who appeared with an unknown key, and may have rotated theirs.
     unproven: Mutex<BTreeSet<PrincipalId>>,
-    /// Whose the homes are.
+    /// The owner of each home.
     owners: Mutex<BTreeMap<InodeId, PrincipalId>>,
-    /// Groups, with who made them.
+    /// The creator of each group.
     founders: Mutex<BTreeMap<PrincipalId, PrincipalId>>,
     own: PrincipalId,
-    /// Access records by their hash; none for what is the record of a home that was never shared as a whole.
+    /// Access records by hash. `None` for the record of a home that was never shared as a whole.
     records: BoundedCache<LeafHash, Option<Arc<KnownRecord>>>,
     pub(crate) checkpoints: Checkpoints,
     /// Records whose key was rotated after the last expiry on their list, which their signed time is too coarse to show.
@@ -97,14 +97,14 @@ pub(crate) struct Checked<L> {
     pub(crate) leaf: L,
     pub(crate) hash: LeafHash,
     pub(crate) payload: Bytes,
-    /// Who set it.
+    /// The author of the op that set the leaf.
     pub(crate) author: PrincipalId,
     /// The log position of its op. Unsigned.
     pub(crate) sequence: u64,
 }
 
 impl Verifier {
-    /// For a user who had these identities, the present one last.
+    /// Creates a verifier for a user with these identities, the current one last.
     pub(crate) fn new(cluster: ClusterId, own: PrincipalId, identities: Vec<PublicKey>) -> Self {
         Self {
             cluster,

@@ -1,5 +1,5 @@
-//! Who can read an item, and how a move, copy or restore changes that. Everything here only reads, so a dry run and the
-//! operation itself share it.
+//! Computes who can read an item, and how a move, copy or restore changes that. This module only reads, so dry runs and
+//! real operations share it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -17,15 +17,13 @@ use crate::types::progress::FAILURES_MAX;
 /// The users and groups who lose or gain access to a path through a move, a copy or a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessEffect {
-    /// The file or directory.
     pub path: RemotePath,
-    /// Who loses access.
     pub lost: Vec<UserName>,
-    /// Who gains access.
     pub gained: Vec<UserName>,
 }
 
-/// The side effects of a move, copy or restore. Each list names the first 1,000 paths, and `access` every user who gains.
+/// The side effects of a move, copy or restore. Each list is limited to 1,000 paths, but `access` names every user who
+/// gains access.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Effects {
     /// Who loses or gains access.
@@ -47,7 +45,7 @@ impl Audience {
         self.0.is_empty()
     }
 
-    /// Those whom `other` does not include.
+    /// Set difference: the readers that `other` does not include.
     pub(crate) fn beyond(&self, other: &Self) -> Self {
         if other.0.contains(&EVERYBODY) { Self::default() } else { Self(&self.0 - &other.0) }
     }
@@ -56,7 +54,7 @@ impl Audience {
         Self(&self.0 | &other.0)
     }
 
-    /// Those whom `other` includes.
+    /// Set intersection: the readers that `other` also includes.
     pub(crate) fn among(&self, other: &Self) -> Self {
         Self(&self.0 - &self.beyond(other).0)
     }
@@ -145,7 +143,7 @@ impl Session {
         Ok(effects)
     }
 
-    /// A change of access with the names of those concerned; none if nothing changes.
+    /// Describes an access change with user names. `None` if nothing changes.
     pub(crate) async fn effect(
         &self,
         path: &RemotePath,
@@ -159,7 +157,8 @@ impl Session {
         Ok(Some(AccessEffect { path: path.clone(), lost, gained }))
     }
 
-    /// A group's admin may move a restricted folder that they cannot open.
+    /// The item's vault with its access list, even if it is closed: a group's admin may move a restricted folder that
+    /// they cannot open.
     async fn vault_with_list(&self, found: &Found) -> Result<Arc<Vault>, ClientError> {
         if found.is_closed() && self.administers_home(&found.vault) {
             match self.connection().lists_at(found.inode(), found.vault.home()).await {

@@ -1,7 +1,7 @@
-//! Looking for names below a directory, a bounded number of them at a time.
+//! Paginated search for names below a directory.
 //!
-//! A search goes into each directory as soon as it meets it. So the way down to the last name that was looked at says all about where
-//! it goes on, also when names have come and gone meanwhile.
+//! The search is depth-first, so the path to the last visited name fully determines where it resumes, even if entries
+//! are added or removed meanwhile.
 
 use std::collections::VecDeque;
 
@@ -21,31 +21,30 @@ use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
 use crate::util::boxed;
 
-/// What the token of a search begins with; one of another listing is no token.
+/// Type tag of a search token, so that tokens of other listings are rejected.
 const FIND_TOKEN: u8 = 5;
-/// Names asked for at a time.
+/// Entries requested per listing page.
 const PAGE: u32 = 500;
 
-/// Where a part of a search ends, at the latest.
+/// Limits on one page of a search.
 #[derive(Clone, Copy, Debug)]
 pub struct FindLimits {
-    /// Names that are found.
+    /// Maximum matches.
     pub found: usize,
-    /// Names that are looked at.
+    /// Maximum entries visited.
     pub looked_at: usize,
 }
 
-/// A name that was looked for.
+/// A search match.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
-    /// The directory that has it.
+    /// The directory that contains the entry.
     pub directory: RemotePath,
-    /// The name, and what it stands for.
     pub entry: EntryInfo,
 }
 
 impl Session {
-    /// A part of what has a wanted name below a directory, in no order, and how to go on.
+    /// One page of the entries below a directory whose names match, unordered, with a continuation token.
     #[boxed]
     pub async fn find_page(
         &self,
@@ -75,15 +74,15 @@ impl Session {
     }
 }
 
-/// The directories on the way to the last name that was looked at.
+/// The stack of directories leading to the last visited entry.
 struct Search {
     levels: Vec<Level>,
 }
 
-/// One of them.
+/// One directory on the search stack.
 struct Level {
     path: RemotePath,
-    /// How to come back to the page that is being looked at.
+    /// The cursor of the current page.
     mark: Mark,
     names: Names,
     page: VecDeque<(NameTag, EntryInfo)>,
@@ -91,14 +90,14 @@ struct Level {
 
 #[derive(Clone, Default, BorshSerialize, BorshDeserialize)]
 struct Mark {
-    /// Of which directory it is. Another one may be at the path by now.
+    /// The directory that the cursor belongs to. Another one may since have taken its path.
     directory: Option<InodeId>,
     page: Position,
-    /// The last name of it that was looked at.
+    /// The last entry visited in it.
     last: Option<NameTag>,
 }
 
-/// What is left of a directory beyond the page.
+/// The source of a directory's remaining pages.
 enum Names {
     Unopened,
     Pages(Box<Listing>),
@@ -106,7 +105,8 @@ enum Names {
 }
 
 impl Search {
-    /// The next name; none at the end. Directories that were removed meanwhile, or are not shared with the user, have none.
+    /// The next entry, or `None` at the end. Skips directories that were removed meanwhile or are not shared with the
+    /// user.
     async fn next(&mut self, session: &Session) -> Result<Option<Hit>, ClientError> {
         loop {
             let is_below = self.levels.len() > 1;
@@ -135,7 +135,7 @@ impl Search {
         }
     }
 
-    /// Where it goes on. As with the pages of a listing, there is nothing in it that its user may not know.
+    /// The continuation token. Like a listing's, it contains nothing that the user may not know.
     fn token(&self) -> String {
         let path = self.levels.last().map(|level| level.path.exact()).unwrap_or_default();
         let marks: Vec<&Mark> = self.levels.iter().map(|level| &level.mark).collect();
@@ -184,7 +184,7 @@ impl Level {
         }
     }
 
-    /// Forgets the mark of another directory, which was at this path before.
+    /// Resets the cursor if it belongs to a different directory that had this path.
     fn begin_anew_unless(&mut self, directory: Option<InodeId>) {
         if self.mark.directory != directory {
             self.mark = Mark { directory, ..Mark::default() };
@@ -203,7 +203,8 @@ impl Level {
             return Ok(());
         }
         self.begin_anew_unless(None);
-        // Homes, and directories on the way to what is shared, are few, and stored nowhere. They get an order of the same kind.
+        // Virtual directories (the list of homes, and the ancestors of shares) are small and not stored. Order them by
+        // a hash, like name tags.
         let tagged = |entry: EntryInfo| {
             let hash = Hash::of("coffer/v1/find", entry.name.as_str().as_bytes());
             (NameTag::from_bytes(*hash.as_bytes()), entry)

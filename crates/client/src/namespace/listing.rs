@@ -1,7 +1,7 @@
-//! Directories, page by page; and again, when most of them is known.
+//! Paged directory listing, with incremental refresh of cached listings.
 //!
-//! Whoever lists a directory a second time is told which leaves each name has, by their hashes. What was
-//! checked and opened for the first listing is the same as long as its leaves are.
+//! A repeated listing requests only the leaf hashes of each entry. A cached entry that was verified and decrypted
+//! earlier stays valid while its hashes are unchanged.
 
 use std::sync::Arc;
 
@@ -16,12 +16,12 @@ use crate::session::listings::{Listed, Names};
 use crate::types::error::ClientError;
 use crate::types::stat::EntryInfo;
 
-/// Entries asked for at a time.
+/// Entries per page.
 const LIST_PAGE: u32 = 500;
-/// Where more names than this have changed, the directory is listed anew.
+/// If more entries than this have changed, the cached listing is discarded.
 const CHANGED_MAX: usize = QUERIES_PER_READ;
 
-/// The hashes of what was found, as a server tells them.
+/// Concatenates an entry's leaf hashes in the format of the server's digests.
 fn leaves_of(found: &Found) -> Bytes {
     let attrs = found.attrs.as_ref().map(|attrs| attrs.hash);
     let head = found.head.as_ref().map(|head| head.hash);
@@ -37,7 +37,7 @@ fn sorted(names: &Names) -> Vec<EntryInfo> {
 }
 
 impl Session {
-    /// The names in a directory, ascending.
+    /// Lists a directory, sorted by name.
     pub(crate) async fn list_directory(
         &self,
         directory: Arc<Directory>,
@@ -95,8 +95,7 @@ impl Session {
         Ok(Listed { leaves: leaves_of(found), version, info, hidden: found.has_messages() })
     }
 
-    /// As [`Self::list_anew`], but takes what has not changed from an earlier listing. None if that is not
-    /// worth it, or not possible.
+    /// Refreshes a cached listing by fetching only the changed entries. Returns `None` if a full listing is needed.
     async fn list_again(
         &self,
         directory: &Arc<Directory>,
@@ -127,7 +126,7 @@ impl Session {
                 }
             }
         }
-        // Pages are ascending, so no name comes twice.
+        // Pages are sorted, so there are no duplicate names.
         if changed.is_empty() && same.len() == known.len() {
             return Ok(Some(Arc::clone(known)));
         }
@@ -138,7 +137,7 @@ impl Session {
         }))
     }
 
-    /// A version that is shown again must not be older than one that was seen meanwhile.
+    /// Rollback check: a cached version must not be older than one seen since.
     fn is_not_older(&self, listed: &Listed, revision: u64) -> Result<(), ClientError> {
         match listed.info.stat.inode.filter(|_| listed.version > 0) {
             Some(inode) => self.connection().seen.check_head(inode, listed.version, revision),
@@ -146,8 +145,8 @@ impl Session {
         }
     }
 
-    /// Names with exactly these leaves; none if one of them has changed meanwhile, so that what is put
-    /// together is of one moment.
+    /// Fetches entries with exactly these leaf hashes. Returns `None` if any has changed, so that the merged listing is
+    /// a consistent snapshot.
     async fn fetch_all(
         &self,
         directory: &Arc<Directory>,

@@ -1,4 +1,4 @@
-//! Names: looking at them, listing them, and changing what they point at.
+//! Namespace operations: stat, list, mkdir, rename, remove and undelete.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ use crate::types::options::Guards;
 use crate::types::stat::{EntryInfo, Stat};
 use crate::util::boxed;
 
-/// Permission bits of a new directory where nothing else is known.
+/// Default permission bits of a new directory.
 const DIRECTORY_MODE: u32 = 0o755;
-/// What the token of a page begins with; one of another listing is no token.
+/// First byte of a page token, which distinguishes it from the tokens of other kinds of listing.
 const LIST_TOKEN: u8 = 1;
 
 impl Session {
-    /// What a path leads to.
+    /// Returns the metadata of the item at `path`.
     #[boxed]
     pub async fn stat(&self, path: &RemotePath) -> Result<Stat, ClientError> {
         match self.place(path, attrs_and_head()).await? {
@@ -51,8 +51,7 @@ impl Session {
         }
     }
 
-    /// Moves what `from` names to the name `to`, in the place of a file or an empty directory that has
-    /// it, as rename(2) does. Not into another home.
+    /// Renames `from` to `to`, replacing a file or an empty directory as rename(2) does. Both must be in the same home.
     #[boxed]
     pub async fn rename(
         &self,
@@ -62,14 +61,13 @@ impl Session {
         self.rename_if(from, to, &Guards::none()).await
     }
 
-    /// Removes a file or symlink; with `recursive` also a directory with everything below it. It can be
-    /// brought back until retention has passed.
+    /// Removes a file or symlink, or with `recursive` a directory tree. It can be restored during the retention period.
     #[boxed]
     pub async fn remove(&self, path: &RemotePath, recursive: bool) -> Result<(), ClientError> {
         remove(self, path, recursive, None).await
     }
 
-    /// As [`Self::remove`], only if it is still what was seen.
+    /// Like [`Self::remove`], but only if the etag matches.
     #[boxed]
     pub async fn remove_if(
         &self,
@@ -80,8 +78,8 @@ impl Session {
         remove(self, path, recursive, Some(if_etag)).await
     }
 
-    /// The names in a directory, ascending; `deleted` also gives those that were removed. `/` lists the
-    /// own home. The stat of something else than a directory is what it would be listed as.
+    /// Lists a directory, sorted by name. `deleted` includes removed entries. `/` lists the homes that the user can
+    /// see.
     #[boxed]
     pub async fn list(
         &self,
@@ -96,7 +94,7 @@ impl Session {
         }
         let directory = self.directory(path).await?;
         let entries = match self.list_directory(directory, deleted).await {
-            // The keys of what is shared have been renewed since they were asked for.
+            // The cached share keys have been rotated: reload them and retry.
             Err(ClientError::Conflict { .. }) => {
                 self.metadata.forget_shares();
                 let directory = self.directory(path).await?;
@@ -108,8 +106,8 @@ impl Session {
         Ok(entries)
     }
 
-    /// One page of a directory, for callers that keep nothing between pages. All pages are of one
-    /// moment; when that is gone, so is the listing ([`ClientError::ListingGone`]).
+    /// Returns one page of a directory, for stateless callers. All pages come from one snapshot; once it expires, the
+    /// call fails with [`ClientError::ListingGone`].
     #[boxed]
     pub async fn list_page(
         &self,
@@ -119,7 +117,7 @@ impl Session {
         token: Option<&str>,
     ) -> Result<Page<EntryInfo>, ClientError> {
         if path.home().is_none() || matches!(self.start(path).await?, (Place::Way(_), _)) {
-            // There is one page, and no token for another.
+            // These listings have a single page, so no token is valid.
             if token.is_some() {
                 return Err(ClientError::WrongPageToken);
             }
@@ -151,13 +149,13 @@ impl Session {
         Ok(Page { items, next })
     }
 
-    /// Makes a directory. With `parents`, also those above it, and one that exists is good.
+    /// Creates a directory. With `parents`, creates missing parents and succeeds if the directory exists.
     #[boxed]
     pub async fn mkdir(&self, path: &RemotePath, parents: bool) -> Result<(), ClientError> {
         self.mkdir_as(path, parents, new_directory_attributes()).await
     }
 
-    /// As [`Self::rename`], only if both names are as they were seen.
+    /// Like [`Self::rename`], but only if the etags in `guards` match.
     #[boxed]
     pub async fn rename_if(
         &self,
@@ -255,7 +253,8 @@ impl Session {
         self.remove_where(path, only_directories, true, None).await
     }
 
-    /// Applies an op with others before it on which it depends; gives its outcome.
+    /// Applies an op together with the guard ops that precede it. Returns the first rejection, or else the last
+    /// outcome.
     pub(crate) async fn apply_guarded(
         &self,
         ops: Vec<PlannedOp>,
@@ -265,7 +264,7 @@ impl Session {
         refused.or_else(|| outcomes.last().cloned()).ok_or(ClientError::Stopped)
     }
 
-    /// As [`Self::mkdir`], with this mode and time from the start. A directory that is there keeps its own.
+    /// Like [`Self::mkdir`], with an initial mode and mtime. An existing directory keeps its attributes.
     pub(crate) async fn mkdir_as(
         &self,
         path: &RemotePath,
@@ -285,7 +284,7 @@ impl Session {
             Some(base) => base.path.names().len(),
             None => self.start(path).await?.1,
         };
-        // What exists is found with one question; what is missing is made from there on.
+        // Fast path: one query finds a directory that already exists.
         match self.directory(path).await {
             Ok(_) => return Ok(()),
             Err(ClientError::NotFound { .. }) if depth < path.names().len() => {}
@@ -299,7 +298,7 @@ impl Session {
         self.save_marks_if_due().await
     }
 
-    /// Makes a directory under a name; one that is there already is an error, unless it is welcome.
+    /// Creates a directory at a resolved location. An existing directory is an error unless `allow_existing` is set.
     pub(crate) async fn make_directory(
         &self,
         mut located: Located,
@@ -336,7 +335,7 @@ impl Session {
         }
     }
 
-    /// A new directory and the op that makes it.
+    /// Returns a new directory and the op that creates it.
     pub(crate) fn new_directory(
         &self,
         parent: &Directory,
@@ -402,7 +401,7 @@ impl Session {
         }
     }
 
-    /// The homes that the user can see something of.
+    /// Lists the user's home and the homes that share something with the user.
     async fn list_homes(&self) -> Result<Vec<EntryInfo>, ClientError> {
         let file_name = |name: &UserName| {
             let name = name.as_str();
@@ -422,7 +421,7 @@ impl Session {
         Ok(homes)
     }
 
-    /// The names in somebody's home that lead to what is shared with the user.
+    /// Lists the entries of another user's directory that lead to shares the user can access.
     async fn list_way(
         &self,
         path: &RemotePath,
@@ -456,7 +455,7 @@ impl Session {
     }
 }
 
-/// The mode and time of a directory that is not the copy of another.
+/// Default mode and mtime of a new directory.
 pub(crate) fn new_directory_attributes() -> (u32, i64) {
     (DIRECTORY_MODE, now_ns())
 }
@@ -524,13 +523,13 @@ fn movable(located: Located, path: &RemotePath, guards: &Guards) -> Result<Curre
 }
 
 impl Guards {
-    /// What has to be known of a name to compare it with a guard.
+    /// Selects the fields that a lookup must return to check `guard`.
     fn want(&self, guard: &Option<String>) -> pb::Want {
         if guard.is_some() { attrs_and_head() } else { nothing() }
     }
 }
 
-/// What is shared by itself keeps its name: only who has access to the directory can change that.
+/// Rejects moving or removing a share root if the user has no access to its parent directory.
 pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(), ClientError> {
     if parent.is_out_of_reach() {
         let what = format!("moving or removing {path} requires access to its parent directory");
@@ -539,7 +538,7 @@ pub(crate) fn is_within_reach(parent: &Directory, path: &RemotePath) -> Result<(
     Ok(())
 }
 
-/// Checks that what stands under a name is still what the caller has seen; an empty guard: that there is nothing.
+/// Checks an etag precondition. An empty guard requires that the entry does not exist.
 pub(crate) fn check_etag(
     guard: Option<&str>,
     current: Option<&Found>,
@@ -553,24 +552,24 @@ pub(crate) fn check_etag(
     if fits { Ok(()) } else { Err(ClientError::Conflict { what: path.to_string() }) }
 }
 
-/// The op that makes the next one fail if a file has got another version meanwhile. A directory's name says it all.
+/// Returns a guard op that fails if the file's head has changed. Directories need none: their entry hash is sufficient.
 pub(crate) fn required(found: &Found) -> Option<PlannedOp> {
     let head = found.head.as_ref()?.hash;
     let op = Op::Require { inode: found.inode(), head };
     Some(PlannedOp::within(&found.vault, op, Vec::new()))
 }
 
-/// Part of a listing, and how to go on.
+/// One page of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Page<T> {
-    /// What is on it.
+    /// The items on this page.
     pub items: Vec<T>,
-    /// For the next one; none on the last.
+    /// Token for the next page, or `None` on the last.
     pub next: Option<String>,
 }
 
-/// How a listing of a directory goes on. It holds nothing that its user may not know, and what is
-/// changed in it is noticed as if a server had changed it.
+/// Continuation token of a directory listing. It holds nothing secret from the user, and tampering with it is detected
+/// like tampering by a server.
 #[derive(BorshSerialize, BorshDeserialize)]
 struct ListToken {
     directory: InodeId,
@@ -589,7 +588,7 @@ impl ListToken {
     }
 }
 
-/// `/` itself, which is stored nowhere.
+/// The stat of the virtual directory `/`.
 fn top() -> Stat {
     Stat {
         inode: None,

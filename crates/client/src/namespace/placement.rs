@@ -1,5 +1,5 @@
-//! The rule for everything that is copied or re-created. Its destination is resolved once and kept by inode. A new item whose
-//! original is restricted is restricted before its content arrives, provided that the user may restrict it.
+//! Placement of copied and re-created items. The destination is resolved once and tracked by inode. A copy of a
+//! restricted item is restricted before its content is written, if the user is allowed to restrict it.
 
 use std::sync::Arc;
 
@@ -15,11 +15,11 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Who can read what is created in a directory, which need not exist yet.
+/// The readers of items created in a directory, which need not exist yet.
 #[derive(Clone)]
 pub(crate) struct Site {
     pub(crate) audience: Audience,
-    /// Who can read a restricted item there; none if the user may not restrict one.
+    /// The readers of a restricted item in the directory, or `None` if the user may not restrict items there.
     restricted: Option<Audience>,
 }
 
@@ -33,15 +33,15 @@ impl Site {
     }
 }
 
-/// A path that is to be written, as it was found.
+/// The resolved destination of a write.
 pub(crate) struct Destination {
     /// The session whose base is `directory`.
     pub(crate) session: Session,
     /// The deepest existing directory above the path; for the root of a home or share, that root.
     pub(crate) directory: Arc<Directory>,
-    /// The directories in between, outermost first.
+    /// Missing directories between `directory` and the path, outermost first.
     pub(crate) missing: Vec<RemotePath>,
-    /// What the path leads to, unless it is such a root.
+    /// The existing entry at the path. `None` for the root of a home or share.
     pub(crate) current: Option<Found>,
     pub(crate) is_root: bool,
 }
@@ -87,7 +87,7 @@ impl Session {
         };
         let is_root = base == *path;
         let session = match self.base_of(path) {
-            // A file that is shared by itself has no directory that the user could follow.
+            // The user cannot access the parent of an individually shared file, so it cannot be the base.
             _ if directory.is_out_of_reach() => self.clone(),
             Some(own) if own.path == *path => self.clone(),
             _ => self.within_directory(&base, &directory),

@@ -1,4 +1,5 @@
-//! Giving a file or directory another name, or a name again. In another vault it gets a new key, and so do the shares inside it.
+//! Links an existing inode under a name, for rename, move and undelete. A move to another vault rotates the keys of the
+//! item and of the shares inside it.
 
 use std::sync::Arc;
 
@@ -17,13 +18,13 @@ use crate::namespace::acl::rotate::deferred;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// How often a displaced file is put back while access to its directory keeps changing.
+/// Maximum attempts to restore a displaced file while access to its directory keeps changing.
 const PUT_BACK_ATTEMPTS: u32 = 8;
 
 /// Whether a link was applied, or why it was rejected.
 pub(crate) type Linked = Result<(), Rejection>;
 
-/// The name that something is to get.
+/// The destination of a link.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
     pub(crate) path: &'a RemotePath,
@@ -42,7 +43,8 @@ impl Session {
         self.link_after(source, target, guards, expected).await
     }
 
-    /// The same, but whatever has the name goes to the trash in the same bundle. It is put back if the link fails.
+    /// Like [`Self::link`], but moves an existing target to the trash in the same bundle, and restores it if the link
+    /// fails.
     pub(crate) async fn link_displacing(
         &self,
         source: &Current,
@@ -118,7 +120,7 @@ impl Session {
         if target.located.parent.is_exposed {
             return Ok(Err(Rejection::Denied));
         }
-        // The user may be able to open these only through the vault that they are about to leave.
+        // Open nested shares first: the user may have access to them only through the vault that they are leaving.
         let shares = if crosses || source.live_in.is_none() {
             self.shares_in(&source.found, target.path).await?
         } else {

@@ -1,6 +1,5 @@
-//! From paths to inodes. A path whose directories were met before takes one question: the tags of all
-//! its names are computed from remembered keys. What comes back is verified step by step, and a
-//! directory that has been replaced meanwhile is noticed, for its inode is another.
+//! Path resolution. If the directory keys along a path are cached, all name tags are computed locally and the lookup
+//! takes one query. The response is verified step by step; a replaced directory is detected by its different inode.
 
 mod base;
 mod start;
@@ -19,28 +18,28 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// The slots of a small file as well.
+/// Requests the attributes, the head and the first manifest page, which covers a small file.
 pub(crate) fn all_of_a_small_file() -> pb::Want {
     pb::Want { to_slot: SMALL_FILE_SLOTS, share_tickets: true, ..attrs_and_head() }
 }
 
-/// Slots that come along with a name: one page of the manifest.
+/// Slots returned with a lookup: one manifest page.
 pub(crate) const SMALL_FILE_SLOTS: u64 = 64;
 
-/// Where a path leads.
+/// The result of resolving a path.
 pub(crate) enum Place {
-    /// `/`, which is not stored anywhere.
+    /// The virtual directory `/`.
     Top,
-    /// The root of a home, or a directory that is shared by itself.
+    /// The root directory of a home or share.
     Home(Arc<Directory>),
-    /// In somebody's home, above what is shared with the user: the names that lead there.
+    /// An inaccessible directory in another home above the user's shares, with the child names that lead to them.
     Way(BTreeSet<FileName>),
-    /// A name in a directory.
+    /// A directory entry, which may not exist.
     Name(Box<Located>),
 }
 
 impl Place {
-    /// The name, for an operation that cannot apply to a home or to the root of a share.
+    /// Returns the directory entry, for operations that cannot apply to the root of a home or share.
     pub(crate) fn named(self, path: &RemotePath) -> Result<Located, ClientError> {
         match self {
             Self::Name(located) => Ok(*located),
@@ -50,7 +49,7 @@ impl Place {
         }
     }
 
-    /// The keys and the vault of the file or directory there.
+    /// Returns the keys and vault of the resolved item.
     pub(crate) fn opened(&self, path: &RemotePath) -> Result<(Secret, Arc<Vault>), ClientError> {
         match self {
             Self::Home(root) => Ok((Secret::Directory(Arc::clone(root)), Arc::clone(&root.vault))),
@@ -66,7 +65,7 @@ impl Place {
 }
 
 impl Session {
-    /// Finds what a path leads to. Everything but the last name must exist.
+    /// Resolves a path. All components but the last must exist.
     #[boxed]
     pub(crate) async fn place(
         &self,
@@ -81,7 +80,7 @@ impl Session {
 
     async fn place_by_path(&self, path: &RemotePath, want: pb::Want) -> Result<Place, ClientError> {
         match self.place_by_known_keys(path, want).await {
-            // The keys of what is shared have been renewed since they were asked for.
+            // The cached share keys have been rotated: reload them and retry.
             Err(ClientError::Conflict { .. }) => {
                 self.metadata.forget_shares();
                 self.place_by_known_keys(path, want).await
@@ -104,7 +103,7 @@ impl Session {
         }
     }
 
-    /// From where a path is followed, and how many of its names lead there.
+    /// Returns the root from which a path is resolved, and its depth in the path.
     pub(crate) async fn start(&self, path: &RemotePath) -> Result<(Place, usize), ClientError> {
         self.start_for(path, nothing()).await
     }
@@ -121,7 +120,7 @@ impl Session {
         Box::pin(self.start_in_share(path, want)).await
     }
 
-    /// Finds a name that must lie below a home.
+    /// Resolves a path to a directory entry. Fails for the root of a home or share.
     pub(crate) async fn locate(
         &self,
         path: &RemotePath,
@@ -130,7 +129,7 @@ impl Session {
         self.place(path, want).await?.named(path)
     }
 
-    /// Finds a directory that must exist.
+    /// Resolves a path to an existing directory.
     pub(crate) async fn directory(&self, path: &RemotePath) -> Result<Arc<Directory>, ClientError> {
         match self.place(path, nothing()).await? {
             Place::Top => Err(ClientError::Denied {
@@ -154,8 +153,8 @@ impl Session {
         }
     }
 
-    /// Follows the names of a path that come after the first `done`, from where those lead: the directory of the last one, and
-    /// what stands under it.
+    /// Resolves the components of `path` after the first `done`, starting at `root`. Returns the last component's
+    /// parent and entry.
     async fn walk(
         &self,
         root: Arc<Directory>,
@@ -165,7 +164,7 @@ impl Session {
     ) -> Result<(Arc<Directory>, Option<Found>), ClientError> {
         let names = path.names();
         let mut at = root;
-        // Each turn takes at least one step.
+        // Each iteration resolves at least one component.
         loop {
             let guess = self.guess(&at, &names[done..]);
             let complete = done + guess.tags.len() == names.len();
@@ -202,7 +201,7 @@ impl Session {
         }
     }
 
-    /// The tags of as many names as remembered keys reach, at least one.
+    /// Computes name tags as far as cached directory keys allow. Returns at least one.
     fn guess(&self, from: &Arc<Directory>, names: &[FileName]) -> Guess {
         let mut guess = Guess { tags: Vec::new(), directories: Vec::new() };
         let mut at = Arc::clone(from);
@@ -217,13 +216,13 @@ impl Session {
     }
 }
 
-/// Tags of names, and the directories they were guessed to lead to.
+/// Name tags, and the directories that the cache predicts for them.
 struct Guess {
     tags: Vec<NameTag>,
     directories: Vec<coffer_model::id::InodeId>,
 }
 
-/// The first names of a path, up to the one at `last`.
+/// Formats the prefix of `path` up to and including component `last`.
 fn above(path: &RemotePath, last: usize) -> String {
     let mut shown = format!("/{}", path.home().map_or("", |home| home.as_str()));
     for name in path.names().iter().take(last + 1) {

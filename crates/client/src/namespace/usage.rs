@@ -1,4 +1,4 @@
-//! What a home uses and may use. It is the word of a server: nobody signs it, it is a help and no promise.
+//! Storage usage and quota of a home. The figures are unsigned server reports, for information only.
 
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::UserName;
@@ -9,18 +9,18 @@ use crate::transport::{Credentials, Transport};
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// A home, what it uses and what it may use.
+/// Usage and quota of a home.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HomeUsage {
-    /// Its root.
+    /// The home's root inode.
     pub home: InodeId,
-    /// Bytes of all versions, sealed, also of what was deleted and is not purged yet.
+    /// Encrypted size of all versions, including deleted ones until they are purged.
     pub used_bytes: u64,
-    /// Bytes it may use; none: without a limit.
+    /// The quota, or `None` if unlimited.
     pub quota_bytes: Option<u64>,
     /// Files, directories and symlinks, deleted ones included until they are purged.
     pub used_inodes: u64,
-    /// Chunks that versions name.
+    /// Chunk references in all versions.
     pub used_rows: u64,
 }
 
@@ -56,14 +56,14 @@ impl Session {
         })
     }
 
-    /// What the user's own home uses and may use.
+    /// Returns the usage and quota of the user's own home.
     #[boxed]
     pub async fn usage(&self) -> Result<HomeUsage, ClientError> {
         self.usage_of(self.name()).await
     }
 }
 
-/// The root of a user's home, which anybody may ask for.
+/// Looks up the root inode of a user's home. Needs no session.
 pub(crate) async fn home_of(
     transport: &dyn Transport,
     name: &UserName,
@@ -71,17 +71,17 @@ pub(crate) async fn home_of(
     home_in(&find(transport, None, name).await?)
 }
 
-/// The id of a user, which anybody may ask for.
+/// Looks up a user's ID. Needs no session.
 pub(crate) async fn principal_of(
     transport: &dyn Transport,
     name: &UserName,
 ) -> Result<PrincipalId, ClientError> {
     let answer = find(transport, None, name).await?;
-    // A server of an earlier release does not say it.
+    // Older servers omit this field.
     PrincipalId::try_from(answer.principal.as_ref()).map_err(|_| ClientError::OtherRelease)
 }
 
-/// Whether a user's keys are in local custody, by the word of a server.
+/// Whether the server reports that a user's keys are in local custody. Not verified.
 pub(crate) async fn has_local_custody(
     transport: &dyn Transport,
     name: &UserName,

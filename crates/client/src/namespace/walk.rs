@@ -1,4 +1,4 @@
-//! Going through a whole tree without fetching any content.
+//! Recursive traversal of a remote tree, reading metadata only.
 
 use coffer_model::name::RemotePath;
 use coffer_model::object::Kind;
@@ -8,37 +8,36 @@ use crate::types::error::ClientError;
 use crate::types::stat::{EntryInfo, Stat};
 use crate::util::boxed;
 
-/// One name of a tree that is walked.
+/// One entry of a tree walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Visit {
-    /// Where it is.
+    /// The entry's full path.
     pub path: RemotePath,
-    /// How many levels below the start; the start itself has 0.
+    /// Levels below the starting path, which has depth 0.
     pub depth: usize,
-    /// Whether it is the last name of its directory.
+    /// Whether this is the last entry of its directory.
     pub last: bool,
-    /// What it is.
+    /// The entry's metadata.
     pub stat: Stat,
     /// Whether it is a directory that the user may not open.
     pub is_denied: bool,
 }
 
-/// A walk through a tree: each directory before what is in it, names ascending. The directories of one
-/// path at a time are held in memory.
+/// A pre-order walk in name order. Only the listings along the current path are held in memory.
 pub struct TreeWalk {
     session: Session,
     open: Vec<Level>,
     deepest: usize,
 }
 
-/// What is left of one directory, in reverse order.
+/// The unvisited entries of one directory, in reverse order.
 struct Level {
     path: RemotePath,
     rest: Vec<EntryInfo>,
 }
 
 impl Session {
-    /// Walks a path and everything below it, down to `deepest` levels. The first visit is the path itself.
+    /// Starts a walk of at most `max_depth` levels. Returns the visit of `path` itself, and the walk for the rest.
     #[boxed]
     pub async fn walk_tree(
         &self,
@@ -54,7 +53,7 @@ impl Session {
 }
 
 impl TreeWalk {
-    /// The next name; none at the end. What was removed while the walk was on its way there is left out.
+    /// Returns the next entry, or `None` at the end. Directories removed during the walk are skipped.
     #[boxed]
     pub async fn next(&mut self) -> Result<Option<Visit>, ClientError> {
         loop {
@@ -70,7 +69,7 @@ impl TreeWalk {
             let visit = Visit { path, depth, last, stat: entry.stat, is_denied: false };
             match self.enter(&visit).await {
                 Ok(()) => return Ok(Some(visit)),
-                // What is not shared with the user is a name and nothing more.
+                // Report an inaccessible directory without descending into it.
                 Err(ClientError::Denied { .. }) => {
                     return Ok(Some(Visit { is_denied: true, ..visit }));
                 }

@@ -1,5 +1,5 @@
-//! What every write goes through. Before it encrypts anything, it resolves its path here, which rotates the keys that a revoked
-//! user may know. When its op is rejected, it asks here whether to try again.
+//! Path resolution and retry policy for all writes. Resolving a path rotates the keys that a revoked user may know,
+//! before anything is encrypted with them.
 
 use coffer_model::name::RemotePath;
 use coffer_model::op::Rejection;
@@ -12,7 +12,7 @@ use crate::types::error::ClientError;
 use crate::util::boxed;
 use crate::util::conflict::ConflictRetry;
 
-/// How often one write starts rotating again because access keeps changing.
+/// Maximum key rotation rounds per write while access keeps changing.
 const ROTATION_ATTEMPTS: u32 = 32;
 
 impl Session {
@@ -33,7 +33,7 @@ impl Session {
         if is_exposed { Err(ClientError::Denied { what: path.to_string() }) } else { Ok(place) }
     }
 
-    /// The same for a name below a home.
+    /// Like [`Self::place_to_change`], for a directory entry.
     pub(crate) async fn locate_to_change(
         &self,
         path: &RemotePath,
@@ -42,7 +42,7 @@ impl Session {
         self.place_to_change(path, want).await?.named(path)
     }
 
-    /// Resolves a name that is to be created, moved or replaced. The key of what it leads to is not used.
+    /// Resolves an entry that is to be created, moved or replaced. The entry's own key is not used.
     pub(crate) async fn locate_to_link(
         &self,
         path: &RemotePath,
@@ -88,7 +88,8 @@ impl Session {
             || found.is_some_and(|found| self.is_rotation_due(&found.vault, found.is_exposed))
     }
 
-    /// Waits for another attempt if an op was rejected over something that has changed since it was planned; fails otherwise.
+    /// Backs off before a retry if the op was rejected because of a concurrent change. Any other rejection becomes an
+    /// error.
     pub(crate) async fn retry(
         &self,
         attempts: &mut ConflictRetry,

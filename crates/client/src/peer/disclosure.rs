@@ -11,14 +11,14 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// The most paths in each list of a preview.
+/// Maximum paths in each list of a preview.
 pub(super) const NAMES_MAX: usize = 10_000;
 
 /// Who can read an item.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Audience {
     Everybody,
-    /// It is restricted, or inside a folder that is.
+    /// Restricted, or inside a restricted folder.
     Restricted,
     Ordinary,
 }

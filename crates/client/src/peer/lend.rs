@@ -1,5 +1,5 @@
-//! Whole sealed copies of files, for a machine that lends disk space. They make reads faster, and bring back what the storage
-//! nodes have lost; the cluster never counts on them.
+//! Complete encrypted replicas of files, on a machine that lends disk space. They speed up reads and can restore chunks
+//! that the storage nodes have lost. The cluster never relies on them for durability.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,53 +21,53 @@ use crate::types::stat::Stat;
 use crate::util::boxed;
 use crate::util::rate_limit::RateLimit;
 
-/// More than a chunk is longer than what is sealed in it.
+/// Upper bound on the encryption overhead of a chunk, in bytes.
 const SEALED_MORE: u64 = 256;
 
-/// What came of copying folders.
+/// The result of one replication round.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lent {
-    /// Files that are here as a whole.
+    /// Files with a complete local replica.
     pub files: u64,
-    /// Files that are not, because there is no room or a chunk is not to be had.
+    /// Files without one, for lack of space or because a chunk is unavailable.
     pub missing: u64,
-    /// Chunks that the storage nodes had lost, and have again.
+    /// Lost chunks that were restored to the storage nodes.
     pub restored: u64,
 }
 
-/// How files are copied.
+/// Options of [`Session::lend`].
 #[derive(Clone, Copy, Debug)]
 pub struct LendOptions {
-    /// Whether the storage nodes are asked for each chunk, and given what they have lost.
+    /// Whether to check each chunk on the storage nodes and upload those that are missing.
     pub restores: bool,
-    /// How many bytes are fetched each second at most; 0: as many as come.
+    /// Download rate limit; 0 is unlimited.
     pub bytes_per_second: u64,
 }
 
-/// Whether a file fits.
+/// Whether a file fits into the cache.
 enum Room {
     Enough,
-    /// `has_some` says that some of its chunks are here.
+    /// `has_some` is set if some of the file's chunks are already cached.
     Lacking {
         has_some: bool,
     },
 }
 
-/// One walk through all lent folders.
+/// State of one pass over all lent folders.
 struct Round<'a> {
     cache: &'a Arc<ChunkCache>,
     restores: bool,
     limit: RateLimit,
     lent: Lent,
-    /// The versions that were met.
+    /// The file versions seen in this round.
     current: HashSet<(InodeId, u64)>,
-    /// Files whose current version is not here as a whole. The copies of former ones may hold some of its chunks.
+    /// Files whose current version is incomplete locally. Replicas of their previous versions are kept, as they may
+    /// share chunks.
     unfinished: HashSet<InodeId>,
 }
 
 impl Round<'_> {
-    /// Notes a file, and says whether there is nothing to do for it: what is short travels with its name, and what is here is not
-    /// asked for again.
+    /// Records a file as current, and returns whether it can be skipped: it is stored inline or is already replicated.
     async fn has(&mut self, stat: &Stat) -> Result<bool, ClientError> {
         if stat.length <= u64::try_from(INLINE_BYTES_MAX).unwrap_or(u64::MAX) {
             return Ok(true);
@@ -80,7 +80,7 @@ impl Round<'_> {
 }
 
 impl Session {
-    /// Keeps sealed copies of all files below some paths, as they are now. Once all were walked, other copies are removed.
+    /// Replicates the current versions of all files below `paths`. If every walk succeeds, removes all other replicas.
     #[boxed]
     pub async fn lend(
         &self,
@@ -98,7 +98,7 @@ impl Session {
         };
         let mut failure = None;
         for path in paths {
-            // A folder that fails does not keep the others from being copied.
+            // Continue with the other folders after a failure.
             failure = failure.or(self.lend_tree(path, &mut round).await.err());
         }
         if let Some(error) = failure {
@@ -124,11 +124,11 @@ impl Session {
                 match self.lend_file(&visit.path, round).await {
                     Ok(true) => round.lent.files += 1,
                     Ok(false) => round.lent.missing += 1,
-                    // It was removed, or is not for this user any more.
+                    // The file was removed, or access was revoked.
                     Err(ClientError::NotFound { .. } | ClientError::Denied { .. }) => {}
                     Err(error) if error.is_temporary() || error.is_hopeless() => return Err(error),
                     Err(error) => {
-                        tracing::debug!(%error, "a file is not copied");
+                        tracing::debug!(%error, "cannot replicate a file");
                         round.lent.missing += 1;
                     }
                 }
@@ -138,7 +138,7 @@ impl Session {
         Ok(())
     }
 
-    /// Keeps a sealed copy of a file. Says whether all of it is here.
+    /// Replicates a file. Returns whether the replica is complete.
     async fn lend_file(
         &self,
         path: &RemotePath,
@@ -159,7 +159,7 @@ impl Session {
             for (_, chunk) in slots {
                 ids.push(chunk.chunk);
                 let (here, id) = (Arc::clone(cache), chunk.chunk);
-                // Unread, unless it is to be given back.
+                // Read the cached chunk only if it may have to be restored.
                 let restores = round.restores;
                 let own = blocking(move || {
                     Ok(match restores {
@@ -174,7 +174,7 @@ impl Session {
                         match self.chunks().store(home, sealed.into(), true).await {
                             Ok(stored) => round.lent.restored += u64::from(stored.sent),
                             Err(error) if error.is_temporary() => return Err(error),
-                            // Who may only read gives nothing back.
+                            // A user with read-only access cannot restore chunks.
                             Err(_) => {}
                         }
                     }
@@ -196,7 +196,7 @@ impl Session {
             from = to;
         }
         let (here, inode, version) = (Arc::clone(cache), content.inode, content.head.version);
-        // What is short travels with its name and needs no copy.
+        // Inline content needs no replica.
         let is_whole =
             blocking(move || Ok(ids.is_empty() || here.finish(inode, version, &ids))).await?;
         if is_whole {
@@ -205,7 +205,7 @@ impl Session {
         Ok(is_whole)
     }
 
-    /// Whether what is missing of a file fits. One that does not is not begun.
+    /// Checks whether a file's missing chunks fit into the cache. A file that does not fit is not started.
     async fn room_for(
         &self,
         content: &Content,

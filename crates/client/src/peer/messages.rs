@@ -1,8 +1,8 @@
-//! Messages between people: small files in `.coffer/messages/NAME` of the sender's home, which is shared with their recipient.
-//! So they are sealed to that person, signed, in order, and there for as long as the sender keeps them.
+//! Messages between users: small files in the sender's `.coffer/messages/NAME`, which is shared with the recipient.
+//! They are therefore encrypted, signed and ordered, and last as long as the sender keeps them.
 //!
-//! Each is named by its number. A file or directory has its original name as an extended attribute; a text has none. Read
-//! marks are stored in `.coffer/read` of the recipient, as JSON:
+//! Each is named by its number. A file or directory has its original name as an extended attribute; a text has none.
+//! Read marks are stored in the recipient's `.coffer/read`, as JSON:
 //!
 //! ```text
 //! { "read": { "alice": 12, "alice/design": 3 }, "received": { "alice": [9, 11] } }
@@ -33,73 +33,74 @@ use crate::util::boxed;
 /// Extended attributes of a message: the name of the file or directory, and the total length of a directory.
 const NAME: &[u8] = b"user.coffer.name";
 const BYTES: &[u8] = b"user.coffer.bytes";
-/// Messages that are kept per recipient.
+/// Messages retained per recipient.
 const KEPT: usize = 1000;
-/// The most messages that are given at a time, and bytes of texts in them.
+/// Maximum messages, and bytes of message text, returned by one call.
 const GIVEN: usize = 1000;
 const GIVEN_BYTES: usize = 2 << 20;
-/// The most names that are looked at in one directory. No client leaves so many there.
+/// Maximum entries scanned in one message directory. A well-behaved client stays far below this.
 const NAMES_MAX: usize = 8 * KEPT;
-/// People of whom it is looked whether the user shares something with them.
+/// Maximum unknown senders for which one call checks whether the user shares something with them.
 const STRANGERS_MAX: usize = 32;
 const PAGE: u32 = 500;
 
 /// A message to the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
-    /// Who has sent it.
+    /// The sender.
     pub from: UserName,
-    /// The group that it was sent to; none where it is for the user alone.
+    /// The recipient group, or `None` for a direct message.
     pub group: Option<UserName>,
-    /// Its number among those from the same sender.
+    /// Sequence number among the sender's messages to this recipient.
     pub number: u64,
     /// When it was sent, by the sender's clock, in nanoseconds since the Unix epoch.
     pub time_ns: i64,
-    /// What it is.
+    /// The text or attachment.
     pub content: Incoming,
     /// Whether it had been marked as read before.
     pub is_read: bool,
 }
 
-/// What was sent.
+/// The content of a received message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Incoming {
-    /// A text.
+    /// A text message.
     Text(String),
     /// A file or directory.
     File {
-        /// Where it is.
+        /// Path in the sender's home.
         path: RemotePath,
-        /// Its name, as its sender had it.
+        /// The original file name.
         name: FileName,
-        /// Which of the two it is.
+        /// File or directory.
         kind: Kind,
         /// The total length of its content.
         bytes: u64,
     },
 }
 
-/// Messages that were looked at.
+/// The result of reading messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Inbox {
-    /// Those that are shown, by sender and number.
+    /// The selected messages, sorted by sender and number.
     pub messages: Vec<Message>,
-    /// People whom the user has nothing to do with yet, and how many messages they have sent.
+    /// Message counts of senders with whom the user has had no contact yet.
     pub unknown: BTreeMap<UserName, u64>,
-    /// Whether it could be noted that they were shown. If not, they come again.
+    /// Whether the read marks were saved. If not, the messages are returned again.
     pub is_noted: bool,
-    /// Whether there are more than these, which come the next time; of all messages these are the latest.
+    /// Whether the result was truncated. Unread messages continue in the next call; a request for all messages returns
+    /// the latest.
     pub has_more: bool,
 }
 
-/// Which messages are wanted.
+/// Selects which messages to return.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// Those that no machine of the user has shown.
+    /// Messages not yet read on any of the user's machines.
     New,
-    /// All that there are.
+    /// Read and unread messages.
     All,
-    /// New ones from this person, whoever that is.
+    /// Unread messages from this user, known or not.
     From(UserName),
     /// Files that were not received yet.
     Files,
@@ -152,7 +153,7 @@ fn number_of(name: &FileName) -> Option<u64> {
 }
 
 impl Session {
-    /// Messages to the user, which are noted as read.
+    /// Returns the selected messages, and marks new ones as read.
     #[boxed]
     pub async fn inbox(&self, wanted: &Wanted) -> Result<Inbox, ClientError> {
         let marks_at = parse_path(format!("/{}/{MESSAGES}/read", self.name()))?;
@@ -164,7 +165,7 @@ impl Session {
                 inbox.is_noted = true;
                 return Ok(inbox);
             }
-            // First it is noted and then shown, so that two machines do not show the same.
+            // Save the read marks before returning, so that two machines never show the same message.
             match write_marks(self, &marks_at, &marks, version).await {
                 Ok(()) => inbox.is_noted = true,
                 Err(ClientError::Conflict { .. } | ClientError::Exists { .. }) => {
@@ -223,7 +224,7 @@ impl Session {
         .await
     }
 
-    /// Notes that a file was received that somebody sent.
+    /// Marks a file message as received.
     #[boxed]
     pub async fn note_received(&self, message: &Message) -> Result<(), ClientError> {
         let key = key_of(&message.from, message.group.as_ref());
@@ -253,7 +254,7 @@ impl Session {
     }
 }
 
-/// Under which name it is noted what was read.
+/// The key of a conversation in the read marks.
 fn key_of(from: &UserName, group: Option<&UserName>) -> String {
     group.map_or_else(|| from.to_string(), |group| format!("{from}/{group}"))
 }
@@ -290,7 +291,7 @@ async fn write_marks(
     session.put_bytes(&bytes, at, &options).await.map(|_| ())
 }
 
-/// Looks at all directories of messages to the user, and notes in `marks` what is shown.
+/// Collects messages from all message directories shared with the user, and updates `marks` for those returned.
 async fn gather(
     session: &Session,
     wanted: &Wanted,
@@ -358,7 +359,7 @@ async fn gather(
     Ok(inbox)
 }
 
-/// Leaves as many messages as are given at a time, in order: the first ones, or the latest.
+/// Truncates the inbox to the per-call limits, keeping the first or the latest messages, and sorts it.
 fn cut(inbox: &mut Inbox, latest: bool) {
     let place = |message: &Message| (message.from.clone(), message.group.clone(), message.number);
     if latest {
@@ -377,14 +378,15 @@ fn cut(inbox: &mut Inbox, latest: bool) {
     inbox.messages.sort_by_cached_key(place);
 }
 
-/// Whether the user shares something with whoever has sent messages.
+/// Whether the user shares anything with the owner of a message directory.
 async fn shares_with(session: &Session, root: &SharedRoot) -> Result<bool, ClientError> {
     let Some(sender) = root.vault.owner() else { return Ok(false) };
     let shared = session.metadata.shares_of(sender).await?;
     Ok(shared.iter().any(|it| it.owner == *session.name() && !it.has_messages()))
 }
 
-/// The wanted messages in one directory, in order. Of very many these are the first ones, or where all are asked for the latest.
+/// Returns the selected messages of one directory, in order. Above the limit it keeps the first, or the latest if all
+/// were requested.
 async fn messages_in(
     session: &Session,
     root: &SharedRoot,

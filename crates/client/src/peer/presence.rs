@@ -1,4 +1,4 @@
-//! People's machines, as a session sees them: who is online, and what this machine says of itself.
+//! Peer presence: lists online peers, sends this machine's heartbeats and finds download sources.
 
 use coffer_model::name::UserName;
 use coffer_proto::v1 as pb;
@@ -14,7 +14,7 @@ impl Session {
         self.connection().transport.peers().ok_or(ClientError::OtherRelease)
     }
 
-    /// Who is online, as far as the user may see it; and whether some may be missing.
+    /// Lists the online peers visible to the user. The flag is set if the list may be incomplete.
     #[boxed]
     pub async fn peers(&self) -> Result<(Vec<pb::Peer>, bool), ClientError> {
         let (mut peers, mut token) = (Vec::new(), String::new());
@@ -29,7 +29,7 @@ impl Session {
         }
     }
 
-    /// One page of them.
+    /// Returns one page of online peers.
     #[boxed]
     pub async fn peers_page(
         &self,
@@ -41,7 +41,7 @@ impl Session {
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Who comes and goes, and who sends a message; or only the latter.
+    /// Streams presence changes and message notifications, or only the notifications.
     #[boxed]
     pub async fn watch_peers(&self, messages_only: bool) -> Result<PeerEvents, ClientError> {
         let (transport, request) =
@@ -50,7 +50,7 @@ impl Session {
         events.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Says that this machine is there.
+    /// Sends this peer's liveness heartbeat.
     #[boxed]
     pub async fn heartbeat(
         &self,
@@ -62,15 +62,15 @@ impl Session {
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Has the next calls use new connections to the gateway. A connection from an address that this machine has lost gives no
-    /// error: it is silent until its keep-alive fails.
+    /// Makes subsequent calls use new gateway connections. After a local address change, an old connection hangs
+    /// without an error until its keep-alive fails.
     pub fn reconnect(&self) {
         if let Ok(transport) = self.peers_transport() {
             transport.reconnect();
         }
     }
 
-    /// Says which of the sessions that this machine serves have ended.
+    /// Checks which of the sessions served by this peer have ended.
     #[boxed]
     pub async fn check_sessions(
         &self,
@@ -82,7 +82,7 @@ impl Session {
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Says which machines have files, or are fetching them.
+    /// Finds the peers that hold, or are downloading, the given files.
     #[boxed]
     pub async fn find_sources(
         &self,
@@ -94,46 +94,46 @@ impl Session {
         answer.map_err(|status| ClientError::of_status(&status))
     }
 
-    /// Whether the cluster is reached on this machine, where its peers are then, too.
+    /// Whether the gateway is on loopback, in which case its peers are local too.
     pub fn is_on_loopback(&self) -> bool {
         self.connection().transport.peers().is_some_and(PeersTransport::is_on_loopback)
     }
 
-    /// Tells somebody's machines that there is a message. It is there without that as well.
+    /// Notifies a user's peers of a new message. Best effort: delivery does not depend on it.
     pub(crate) async fn notify(&self, user: &UserName) {
         let Ok(transport) = self.peers_transport() else { return };
         let request = pb::NotifyRequest { user: user.to_string() };
         if let Err(error) =
             transport.notify(Some(&self.connection().login().credentials), request).await
         {
-            tracing::debug!(error = error.message(), "nobody is told of the message");
+            tracing::debug!(error = error.message(), "cannot send the message notification");
         }
     }
 
-    /// Where this machine keeps chunks for others; none where nothing is written.
+    /// The cache of chunks served to other peers, or `None` if the session stores no local state.
     pub fn peer_cache(&self) -> Option<ChunkCache> {
         self.sources().cache_dir().map(ChunkCache::at)
     }
 
-    /// The keys of the metadata members, as far as this session has followed the cluster.
+    /// The latest cluster descriptor that this session has verified.
     pub fn descriptor(&self) -> std::sync::Arc<coffer_model::descriptor::Descriptor> {
         self.connection().descriptors().get()
     }
 
-    /// Looks whether the cluster has another descriptor by now.
+    /// Fetches and verifies any newer cluster descriptors.
     #[boxed]
     pub async fn follow_descriptor(&self) -> Result<(), ClientError> {
         let number = self.connection().descriptors().get().number;
         self.connection().descriptors().knows_later(number).await.map(drop)
     }
 
-    /// The address of the gateway that is used, and what its certificate is good for where that is not its host.
+    /// The current gateway's address, and its TLS server name if that differs from the host.
     pub fn gateway(&self) -> (String, Option<String>) {
         let told = self.connection().transport.peers().map(PeersTransport::gateway);
         told.unwrap_or_default()
     }
 
-    /// The cluster.
+    /// The cluster ID.
     pub fn cluster(&self) -> coffer_model::id::ClusterId {
         self.connection().cluster
     }

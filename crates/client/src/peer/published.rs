@@ -26,7 +26,7 @@ use crate::types::options::Guards;
 use crate::types::progress::Progress;
 use crate::util::boxed;
 
-/// The longest description.
+/// Maximum length of a description.
 const ABOUT_BYTES_MAX: usize = 1000;
 /// Extended attributes of a publication: its description, and the totals of a directory.
 const ABOUT: &[u8] = b"user.coffer.about";
@@ -35,7 +35,7 @@ const FILES: &[u8] = b"user.coffer.files";
 /// The inode a publication was copied from; its own inode if it was moved and is the only copy.
 const SOURCE: &[u8] = b"user.coffer.source";
 
-/// How an item is published.
+/// Options of [`Session::publish`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublishOptions {
     /// The description shown in search results; none keeps the previous one.
@@ -68,7 +68,7 @@ impl PublishPreview {
     }
 }
 
-/// A request to publish that passed every check.
+/// A validated publish request.
 struct Plan {
     /// The snapshot from which the source is read.
     snapshot: Session,
@@ -103,7 +103,7 @@ impl Session {
         Ok(preview)
     }
 
-    /// Copies a file or directory to where everybody in the cluster, and every server, can read it. Gives its new path.
+    /// Copies a file or directory to the public directory, which every user and server can read. Returns its new path.
     #[boxed]
     pub async fn publish(
         &self,

@@ -1,4 +1,4 @@
-//! The base directory of a session: a path that keeps meaning one directory, wherever that is moved.
+//! A session's base directory: a path that stays bound to one directory when that is renamed or moved.
 
 use std::sync::Arc;
 
@@ -15,9 +15,9 @@ pub(crate) struct Base {
     /// The path by which the caller knows the directory.
     pub(crate) path: RemotePath,
     pub(crate) inode: InodeId,
-    /// The latest of its keys that was seen, unless the caller checks the readers of whatever has that inode.
+    /// The latest key seen for the directory. `None` if it is bound by inode alone, and the caller checks its readers.
     known: Mutex<Option<DirectoryId>>,
-    /// Where it was last found.
+    /// The directory's last known path.
     current: Mutex<RemotePath>,
 }
 
@@ -50,17 +50,19 @@ impl Session {
         self.with_base(path, id.inode, Some(id))
     }
 
-    /// The same by inode alone. Any writer can sign an entry for it, so the caller must check who can read what it finds.
+    /// Like [`Self::within`], by inode alone. Any writer can sign an entry for an inode, so the caller must check who
+    /// can read the result.
     pub(crate) fn within_inode(&self, path: &RemotePath, inode: InodeId) -> Self {
         self.with_base(path, inode, None)
     }
 
-    /// The same for a directory that is already open.
+    /// Like [`Self::within`], for a directory that is already open.
     pub(crate) fn within_directory(&self, path: &RemotePath, directory: &Arc<Directory>) -> Self {
         self.within(path, directory.id(&self.connection().cluster))
     }
 
-    /// The same for the directory `parent` that holds `path`. A file that is shared by itself has none that the user could follow.
+    /// Like [`Self::within`], for the parent of `path`. Has no effect for an individually shared file, whose parent is
+    /// inaccessible.
     pub(crate) fn within_parent(&self, path: &RemotePath, parent: &Arc<Directory>) -> Self {
         match path.split().filter(|_| !parent.is_out_of_reach()) {
             Some((above, _)) => self.within_directory(&above, parent),
@@ -68,7 +70,7 @@ impl Session {
         }
     }
 
-    /// The same session, in which every path means what it says.
+    /// The same session without a base directory, so that paths resolve literally.
     pub(crate) fn without_base(&self) -> Self {
         Self { base: None, ..self.clone() }
     }
@@ -78,7 +80,7 @@ impl Session {
         self.base.as_deref().filter(|base| base.path.contains(path))
     }
 
-    /// Where a path led when its base directory was last found.
+    /// Translates a path using the last known location of the base directory.
     pub(crate) fn real_path(&self, path: &RemotePath) -> Result<RemotePath, ClientError> {
         match self.base_of(path) {
             Some(base) => rebased(path, &base.path, base.current()),

@@ -30,7 +30,7 @@ pub struct RansomwareWarning {
     pub directories: Vec<String>,
 }
 
-/// What a check has to do.
+/// The input of one ransomware check.
 pub(crate) struct Check {
     /// Revisions at which the files may still have been readable, the earliest first.
     pub(crate) revisions: Vec<u64>,

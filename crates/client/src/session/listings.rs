@@ -9,25 +9,25 @@ use parking_lot::Mutex;
 
 use crate::types::stat::EntryInfo;
 
-/// Names that a session remembers of its listings, all together.
+/// Maximum entries over all cached listings of a session.
 const REMEMBERED_NAMES_MAX: usize = 32 << 10;
 
-/// A name as it was listed.
+/// A cached directory entry.
 #[derive(Clone)]
 pub(crate) struct Listed {
-    /// The hashes of its leaves, as a server tells them.
+    /// Concatenated leaf hashes, in the format of the server's digests.
     pub(crate) leaves: Bytes,
-    /// The file's own number of its version; 0 of a directory.
+    /// The file's own version number; 0 for a directory.
     pub(crate) version: u64,
     pub(crate) info: EntryInfo,
-    /// Whether it is shown only to who asks for it.
+    /// Whether the entry is omitted from listings, as the messages folder is.
     pub(crate) hidden: bool,
 }
 
-/// One directory as it was listed.
+/// The cached entries of one directory.
 pub(crate) type Names = HashMap<NameTag, Listed>;
 
-/// What a session remembers of the directories it has listed; the oldest goes first.
+/// A session's cache of directory listings, with FIFO eviction.
 #[derive(Default)]
 pub(crate) struct Remembered(Mutex<Kept>);
 
@@ -53,7 +53,7 @@ impl Remembered {
     }
 }
 
-/// A directory, with or without removed names.
+/// The directory's inode, and whether the listing includes deleted entries.
 type Key = (InodeId, bool);
 
 #[derive(Default)]

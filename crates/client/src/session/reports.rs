@@ -1,4 +1,5 @@
-//! Reports to the cluster what only a client can see. Reporting is best effort: it never fails an operation.
+//! Reports verification failures, which only a client can detect, to the cluster. Best effort: it never fails an
+//! operation.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

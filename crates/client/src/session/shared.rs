@@ -1,4 +1,4 @@
-//! What the operations of a session share: the connection, the keys of the home, and the queues that gather their calls.
+//! State shared by a session's operations: the connection, the home's keys, caches and batching queues.
 
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -40,14 +40,14 @@ use crate::types::clock::LogClock;
 use crate::types::error::ClientError;
 use crate::util::conflict::{ConflictQueues, ConflictRetry};
 
-/// The folder, below the user's own, of chunks for other machines.
+/// Subdirectory of the user's state directory that holds chunks served to peers.
 pub(super) const PEER_FOLDER: &str = "peer";
-/// Directories whose keys are remembered.
+/// Capacity of the directory key cache.
 const DIRECTORIES_REMEMBERED: usize = 16 * 1024;
 
-/// What all clones of a session are.
+/// State shared by all clones of a session.
 pub(super) struct Shared {
-    /// The access list of the home, which changes when the user's keys are replaced.
+    /// Hash of the home's access record, which changes when the user's keys are replaced.
     home_list: LeafHash,
     directories: BoundedCache<(InodeId, NameTag), Arc<Directory>>,
     chunks: Chunks,
@@ -65,7 +65,7 @@ pub(super) struct Shared {
 }
 
 impl Session {
-    /// As [`Self::resume`], over a given transport.
+    /// Like [`Self::resume`], over a given transport.
     pub(crate) fn resume_over(
         transport: Arc<dyn Transport>,
         state: SessionState,
@@ -75,7 +75,7 @@ impl Session {
         Self::resume_with(transport, state, state_dir, pin)
     }
 
-    /// The same with what an engine already knows about signed answers.
+    /// Like [`Self::resume_over`], with an existing pin of whether the cluster signs its answers.
     pub(crate) fn resume_with(
         transport: Arc<dyn Transport>,
         state: SessionState,
@@ -180,8 +180,8 @@ impl Session {
         is_same
     }
 
-    /// Leaves the session with the cluster, sealed under a token, so that who shows the token at any
-    /// gateway has the session again.
+    /// Stores the session in the cluster, encrypted with `token`, so that the token's bearer can resume it at any
+    /// gateway.
     pub(crate) async fn keep(
         &self,
         token: &BearerToken,
@@ -240,12 +240,12 @@ impl Session {
         &self.shared.chunks
     }
 
-    /// The same session, reading a revision.
+    /// The same session, reading the state at revision `at`.
     pub(crate) fn at_revision(&self, at: u64) -> Self {
         Self { metadata: self.metadata.at_revision(at), ..self.clone() }
     }
 
-    /// The attempts of one operation on what a path names.
+    /// Creates the conflict retry state for one operation on the path `what`.
     pub(crate) fn attempts(&self, what: impl Into<String>) -> ConflictRetry {
         self.shared.conflicts.attempts(what)
     }
@@ -254,7 +254,7 @@ impl Session {
         &self.shared.journal
     }
 
-    /// Runs work that keeps a core busy, at most one at a time for each core.
+    /// Runs CPU-bound work on a blocking thread, with at most one task per core.
     pub(crate) async fn compute<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -269,7 +269,7 @@ impl Session {
         done.await.map_err(|_| ClientError::Stopped)
     }
 
-    /// Remembers the keys of a live directory, and forgets those of one that is gone.
+    /// Caches the keys of a live directory, or evicts those of a removed one.
     pub(crate) fn remember(&self, found: &Found) {
         if self.metadata.is_past() {
             return;

@@ -1,7 +1,7 @@
-//! A session between two commands: what it holds, and the only kind of place it may be kept in.
+//! Session state saved between commands, and the file that stores it.
 //!
-//! The file holds keys that open the user's tree, so it lies on a memory file system, in a directory
-//! and a file that only the user can enter and read. Any other place is refused.
+//! The file holds keys that decrypt the user's tree. It must therefore be on a memory file system, and it and its
+//! directory must be accessible only to the user. Any other location is rejected.
 //!
 //! ```text
 //! file = format: u8 = 2 ‖ borsh of the fields of SessionState, in order
@@ -28,31 +28,29 @@ use zeroize::Zeroizing;
 use crate::transport::pinning::Pinned;
 use crate::types::error::ClientError;
 
-/// A session of format 1, which knew no later descriptors, is at most 12 hours old: log in again.
+/// Format 1 is not read: sessions last at most 12 hours, so the user simply logs in again.
 const FORMAT: u8 = 2;
-/// A larger file is no session.
+/// Maximum size of a session file.
 const STATE_BYTES_MAX: u64 = 4 << 20;
-/// File systems that live in memory.
+/// `statfs` magic numbers of memory file systems.
 const TMPFS_MAGIC: i64 = 0x0102_1994;
 const RAMFS_MAGIC: i64 = 0x8584_58f6;
 
 /// Everything a logged-in session needs. It holds secrets and cannot be printed or copied.
 pub struct SessionState {
-    /// The cluster, as it was pinned.
+    /// The pinned cluster.
     pub(crate) pinned: Pinned,
-    /// The user.
     pub(crate) principal: PrincipalId,
-    /// The user's name.
     pub(crate) name: UserName,
-    /// The root of the user's tree.
+    /// The root inode of the user's home.
     pub(crate) home: InodeId,
-    /// The public half of the user's identity.
+    /// The user's public identity key.
     pub(crate) identity: PublicKey,
-    /// What vouches for the session's key.
+    /// The certificate of the session key.
     pub(crate) certificate: SignedCertificate,
     /// The home's access list when the session began.
     pub(crate) vault: VaultLeaf,
-    /// Its hash.
+    /// The hash of `vault`.
     pub(crate) vault_hash: LeafHash,
     /// The session's keys.
     pub(crate) secrets: SessionSecrets,
@@ -71,7 +69,7 @@ struct Fields {
 }
 
 impl SessionState {
-    /// The cluster.
+    /// The cluster ID.
     pub fn cluster(&self) -> ClusterId {
         self.pinned.cluster
     }
@@ -81,8 +79,8 @@ impl SessionState {
         &self.pinned.server
     }
 
-    /// Reaches the same cluster elsewhere from now on: `host:port` of another gateway, or of several with
-    /// commas between. Its certificate must be good for `server_name`, or for its own host.
+    /// Sets the gateway addresses of the same cluster: comma-separated `host:port`. Certificates must be valid for
+    /// `server_name`, or else for each gateway's host.
     pub fn reach(&mut self, server: &str, server_name: Option<&str>) {
         server.clone_into(&mut self.pinned.server);
         self.pinned.server_name = server_name.unwrap_or_default().to_owned();
@@ -93,12 +91,12 @@ impl SessionState {
         &self.name
     }
 
-    /// When the session ends by itself, in log time.
+    /// The session's expiry, in log time.
     pub fn expires(&self) -> LogTime {
         self.certificate.certificate.expires
     }
 
-    /// What is kept of it in gateway custody.
+    /// The part of the session that is stored for gateway custody.
     pub(crate) fn to_kept(&self) -> KeptSession {
         let (name, certificate) = (self.name.clone(), self.certificate.clone());
         KeptSession::of(&self.secrets, name, self.home, self.identity, certificate)
@@ -155,15 +153,15 @@ fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::try_from(u32::from_le_bytes(*length)).ok()?)
 }
 
-/// Where a session is kept.
+/// The location of a saved session.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SessionFile {
     path: PathBuf,
 }
 
 impl SessionFile {
-    /// The session called `name` of this user: in `$XDG_RUNTIME_DIR/coffer`, or in
-    /// `/dev/shm/coffer-<uid>` where there is no runtime directory.
+    /// The default location of the session `name`: in `$XDG_RUNTIME_DIR/coffer`, or in `/dev/shm/coffer-<uid>` if there
+    /// is no runtime directory.
     pub fn standard(name: &str) -> Result<Self, ClientError> {
         let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '-');
         if name.is_empty() || name.len() > 64 || !name.chars().all(plain) {
@@ -179,7 +177,7 @@ impl SessionFile {
         Ok(Self { path: dir.join(name) })
     }
 
-    /// Some other file; its directory is made where it is missing, and must be as safe.
+    /// A session file at a custom path. Its directory is created if missing, and must pass the same safety checks.
     pub fn at(path: impl Into<PathBuf>) -> Self {
         Self { path: path.into() }
     }
@@ -189,8 +187,7 @@ impl SessionFile {
         &self.path
     }
 
-    /// Whether sessions kept here stay in memory: the place lies on a memory file system, or would when
-    /// it is made.
+    /// Whether the file's nearest existing ancestor is on a memory file system.
     pub fn is_in_memory(&self) -> bool {
         let there = self.path.ancestors().skip(1).find(|above| above.is_dir());
         there
@@ -198,8 +195,7 @@ impl SessionFile {
             .is_some_and(|found| matches!(found.f_type, TMPFS_MAGIC | RAMFS_MAGIC))
     }
 
-    /// Makes the directory and checks that it is a place for a session, so that whoever is about to log in
-    /// learns of it before.
+    /// Creates the directory and checks that it is safe, so that a login can fail before it starts.
     pub fn prepare(&self) -> Result<(), ClientError> {
         let dir = self.dir()?;
         match DirBuilder::new().mode(0o700).create(dir) {
@@ -217,7 +213,7 @@ impl SessionFile {
             .map_err(|error| ClientError::local("write", &self.path, error))
     }
 
-    /// Reads the session. [`ClientError::NotLoggedIn`] where there is none.
+    /// Reads the session. Fails with [`ClientError::NotLoggedIn`] if there is none.
     pub fn load(&self) -> Result<SessionState, ClientError> {
         let dir = self.dir()?;
         if !dir.exists() {
@@ -295,7 +291,7 @@ fn nofollow() -> i32 {
     OFlags::NOFOLLOW.bits().cast_signed()
 }
 
-/// Only a directory in memory that nobody else can enter may hold a session.
+/// Checks that a directory is on a memory file system and accessible only to the user.
 fn check_directory(dir: &Path) -> Result<(), ClientError> {
     let unsafe_dir =
         |why: &str| ClientError::UnsafeSessionFile { path: dir.to_owned(), why: why.to_owned() };

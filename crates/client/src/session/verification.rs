@@ -1,4 +1,4 @@
-//! The cross-checks of a session, as its host sees them.
+//! The session's API for cross-checks and verification status.
 
 use std::path::PathBuf;
 
@@ -22,7 +22,7 @@ pub struct VerificationStatus {
     pub confirmed_revision: Option<u64>,
     /// The heads and writes that await confirmation.
     pub pending: usize,
-    /// For how long none of them has been confirmed.
+    /// How long the pending checks have gone without a confirmation.
     pub pending_for_ms: u64,
     /// The writes that were never checked, because too many were pending.
     pub dropped: u64,

@@ -1,4 +1,4 @@
-//! What the tests of other crates can do with the in-memory cluster.
+//! The in-memory cluster's API for the tests of other crates.
 
 use std::sync::Arc;
 

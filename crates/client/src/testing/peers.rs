@@ -1,4 +1,4 @@
-//! People's machines: what a cluster says of them, and some that are not what they should be.
+//! Fake peers, including faulty and malicious ones, and the in-memory cluster's peer RPCs.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -29,41 +29,41 @@ use crate::testing::{FakeCluster, ready};
 use crate::transport::{Answer, Credentials, PeerEvents, PeersTransport};
 use crate::util::rate_limit::RateLimit;
 
-/// What a cluster says of people's machines.
+/// The peer state that the cluster reports.
 #[derive(Default)]
 pub(crate) struct KnownPeers {
-    /// The machine of the one who asks.
+    /// The ID of the caller's own peer.
     pub(crate) own: Option<Hash>,
-    /// All that have every file.
+    /// Peers that are reported to hold every file.
     pub(crate) sources: Vec<pb::Source>,
-    /// Who was told that there is a message.
+    /// Users who were notified of a message.
     pub(crate) notified: Vec<String>,
 }
 
-/// How a machine behaves.
+/// How a fake peer responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Manner {
-    /// It gives what is asked for.
+    /// Serves the requested chunks.
     Gives,
-    /// It gives other bytes of the same length.
+    /// Returns wrong bytes of the right length.
     Lies,
-    /// It takes longer than a second for each chunk.
+    /// Takes more than a second per chunk.
     Slow,
-    /// It refuses most calls, as under a low upload limit.
+    /// Rejects most calls, as under a low upload limit.
     Overloaded,
-    /// The metadata members do not answer it at its first call.
+    /// Fails its first call, as if the metadata members were unavailable.
     Pauses,
-    /// It never answers.
+    /// Never responds.
     Stalls,
-    /// It has nothing.
+    /// Has no chunks.
     Lacks,
-    /// It refuses everybody.
+    /// Rejects every call.
     Refuses,
-    /// It goes away after some chunks.
+    /// Shuts down after serving `after` chunks.
     Leaves { after: u64 },
 }
 
-/// A machine in the network.
+/// A peer that serves chunks on loopback.
 pub(crate) struct FakePeer {
     pub(crate) source: pb::Source,
     given: Arc<AtomicU64>,
@@ -71,7 +71,7 @@ pub(crate) struct FakePeer {
 }
 
 struct Serving {
-    /// What the cluster had when the machine started.
+    /// The cluster's chunks at the time the peer started.
     chunks: BTreeMap<ChunkId, Bytes>,
     manner: Manner,
     limit: RateLimit,
@@ -109,7 +109,7 @@ impl FakePeer {
         Self { source, given, _serving: stop.drop_guard() }
     }
 
-    /// How many chunks it has given.
+    /// The number of chunks served.
     pub(crate) fn given(&self) -> u64 {
         self.given.load(Ordering::Relaxed)
     }
@@ -131,7 +131,7 @@ impl ChunkService for Serving {
         let proof = request.metadata().get_bin(PROOF_HEADER).unwrap().to_bytes().unwrap();
         let (bytes, _): (Vec<u8>, Signature) = decode("proof", &proof).unwrap();
         let shown: SessionProof = decode("proof", &bytes).unwrap();
-        assert_eq!(shown.audience.as_bytes(), self.id.as_bytes(), "it is good for this peer only");
+        assert_eq!(shown.audience.as_bytes(), self.id.as_bytes(), "the proof must be for this peer");
         let [chunk_id] = &request.get_ref().chunk_ids[..] else { panic!("one chunk in a call") };
         let id = ChunkId::try_from(&chunk_id[..]).unwrap();
         let chunk = self.chunks.get(&id).cloned().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What a restored member and the administrator do in a recovery.
+//! Simulates a recovery from backup: the steps of the restored member and the administrator.
 
 use coffer_metadata_core::{Command, MemoryTables, Overlay, query, recovery};
 use coffer_model::descriptor::SignedDescriptor;

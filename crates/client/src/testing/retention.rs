@@ -1,4 +1,4 @@
-//! What the leader does about history, and the passing of days.
+//! Simulates the passage of time, and the leader's removal of expired history.
 
 use coffer_metadata_core::retention::{Scan, pending_requests, unfinished};
 use coffer_metadata_core::{Command, query};
@@ -20,7 +20,7 @@ impl FakeCluster {
         query::log_time(&self.state().tables).unwrap().unix_ms()
     }
 
-    /// Lets time pass, in steps that do not look like a jump of the clock. Sessions expire.
+    /// Advances log time, in steps too small to look like a clock jump. Sessions expire.
     pub(crate) fn pass(&self, ms: u64) {
         let end = self.now_ms() + ms;
         while self.now_ms() < end {
@@ -28,7 +28,7 @@ impl FakeCluster {
         }
     }
 
-    /// The administrator's next order.
+    /// Signs and applies an administrative order.
     pub(crate) fn order(&self, what: Decision) {
         let number = query::policy(&self.state().tables).unwrap().order_number + 1;
         let (order, signatures) =

@@ -1,5 +1,5 @@
-//! Three members that sign their answers. Member 1 answers unless another is named, and a test can make it lie with its real key:
-//! through `on_read` and `on_list`, or by giving it a state of its own.
+//! Three members that sign their answers. Member 1 answers unless another is named. A test can make it lie with its
+//! real key, through `on_read` and `on_list` or by forking its state.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ type Gateway = Box<dyn FnMut(Method, pb::AskRequest, Forward<'_>) -> Relayed + S
 #[derive(Default)]
 pub(super) struct Signing {
     gateway: Mutex<Option<Gateway>>,
-    /// The state that only member 1 has, and since when.
+    /// Member 1's forked state, and when the fork began.
     apart: Mutex<Option<(MemoryTables, Instant)>>,
     /// The hash of the honest answer, by the hash of the request.
     honest: Mutex<BTreeMap<Hash, Hash>>,
@@ -47,7 +47,7 @@ impl FakeCluster {
         *self.signing().gateway.lock() = Some(Box::new(gateway));
     }
 
-    /// From now on, member 1 keeps to itself: the others do not see its writes, and it does not see theirs. None ends that.
+    /// Forks member 1 onto `tables`: it and the other members no longer see each other's writes. `None` ends the fork.
     pub(crate) fn split_off(&self, tables: Option<MemoryTables>) {
         *self.signing().apart.lock() = tables.map(|tables| (tables, Instant::now()));
     }
@@ -145,7 +145,7 @@ impl FakeCluster {
         Ok(reply)
     }
 
-    /// The unsigned reply. The other members remember the honest one.
+    /// Builds the unsigned reply, and records the honest one for the other members.
     fn draft<R: Signable + Clone>(
         &self,
         request: &Request,

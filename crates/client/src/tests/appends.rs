@@ -1,8 +1,8 @@
-//! Writing into files what is too long to be held.
+//! Appending and overwriting with streams that are too long to buffer.
 
 use super::*;
 
-/// Longer than what is held in memory.
+/// Longer than the in-memory buffer.
 const LONG: usize = 17 * MIB + 5;
 
 async fn write(
@@ -16,8 +16,7 @@ async fn write(
     session.write_from(reader, Path::new("test"), &path(to), offset, &options).await
 }
 
-/// Goal: what a long stream brings stands where it was to stand, and all else is as it was. Method: at the end, inside,
-/// and beyond the end, of files whose content lies in the version, in one slot, and in many.
+/// Writes at, inside and beyond the end of inline, small and large files. All other bytes must be unchanged.
 #[tokio::test]
 async fn a_long_stream_is_written_into_a_file_at_any_offset() {
     let world = World::new().await;
@@ -41,9 +40,8 @@ async fn a_long_stream_is_written_into_a_file_at_any_offset() {
     }
 }
 
-/// Goal: a local file that is appended while somebody else appends, too, is sealed anew and lies behind that; of a long
-/// pipe nothing is left to be sealed again, so that it is refused, and nothing has happened. Method: the other one is
-/// faster, once chunks were stored.
+/// After losing a race with another append, a local file is re-encrypted and appended after it. A long stream cannot be
+/// re-read, so it fails with a conflict and changes nothing.
 #[tokio::test]
 async fn who_loses_a_race_with_a_long_stream_is_told() {
     let world = World::new().await;
@@ -53,7 +51,7 @@ async fn who_loses_a_race_with_a_long_stream_is_told() {
     let options = WriteOptions::standard();
     for is_file in [true, false] {
         world.put("/ada/file", b"old ").await;
-        // The commit finds that somebody else was there.
+        // A rival appends once the first chunks are stored, so the commit conflicts.
         let (other, cluster) = (other.clone(), Arc::clone(&world.cluster));
         let puts = cluster.calls("put_chunks");
         let rival = tokio::spawn(async move {

@@ -1,5 +1,4 @@
-//! Servers that lie. Each test says what is done to an answer, and that it is refused with a typed
-//! error; the same run without the lie goes well.
+//! Malicious servers. Each test tampers with a response and expects a typed error.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -31,7 +30,7 @@ fn is_tampered<T>(result: Result<T, ClientError>) -> bool {
     matches!(result, Err(ClientError::Tampered { .. }))
 }
 
-/// The steps of the walks in an answer.
+/// The steps of all path walks in a response.
 fn steps(answer: &mut pb::ReadResponse) -> Vec<&mut pb::Entry> {
     let walks = answer.answers.iter_mut().filter_map(|answer| match answer.answer.as_mut() {
         Some(Answer::Walk(walk)) => Some(walk.steps.iter_mut()),
@@ -40,7 +39,7 @@ fn steps(answer: &mut pb::ReadResponse) -> Vec<&mut pb::Entry> {
     walks.flatten().collect()
 }
 
-/// Runs `lie` on every answer of the directory that has a walk in it, and says what reading gives.
+/// Reads a file in a new session, applying `tamper` to every response that contains a path walk.
 async fn read_with(
     world: &World,
     from: &str,
@@ -57,7 +56,7 @@ async fn read_with(
     answer
 }
 
-/// A world with two files, and the answer to a question for each.
+/// A cluster with two files, and the lookup response for each.
 async fn two_files() -> (World, pb::ReadResponse, pb::ReadResponse) {
     let world = World::new().await;
     world.put("/ada/one", &noise(100, 1)).await;
@@ -84,12 +83,12 @@ async fn without_a_lie_all_is_well() {
 #[tokio::test]
 async fn another_files_proof_is_refused() {
     let (world, _, two) = two_files().await;
-    // The whole answer of another name.
+    // Substitute the whole response for the other file.
     let whole = two.clone();
     assert!(is_tampered(
         read_with(&world, "/ada/one", move |answer| *answer = whole.clone()).await
     ));
-    // Only the other's version, only its attributes, only its entry.
+    // Substitute only the other file's head, attributes or entry.
     for part in 0..3 {
         let two = two.clone();
         let lie = move |answer: &mut pb::ReadResponse| {
@@ -118,7 +117,7 @@ async fn another_files_proof_is_refused() {
     }
 }
 
-/// Whether a proof passes as that of `object`.
+/// Whether the verifier accepts a proof for `object`.
 fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bool {
     let (verifier, vault) = (&session.connection().verifier, &session.metadata.own_home().vault);
     match object {
@@ -135,7 +134,7 @@ fn is_proof_of(session: &Session, object: &Object, (proven, leaf): &Shown) -> bo
 
 type Shown = (Arc<Proven>, pb::ProvenLeaf);
 
-/// All objects of a home with two files, with their proofs.
+/// Creates two files, and returns all objects of the home with their proofs.
 async fn shown(session: &Session) -> Vec<(Object, Shown)> {
     let home = session.metadata.own_home().inode;
     let mut objects = vec![
@@ -158,8 +157,8 @@ async fn shown(session: &Session) -> Vec<(Object, Shown)> {
     shown
 }
 
-/// Goal: a true proof shows what it is about, and nothing else. Method: for each object of a home, the proofs of all
-/// objects are shown, also those of another user; every signature in them is good.
+/// Checks each object of a home against the validly signed proofs of all objects, including another user's. Only its
+/// own may pass.
 #[tokio::test]
 async fn a_true_proof_proves_nothing_else() {
     let world = World::new().await;
@@ -190,7 +189,7 @@ async fn a_swapped_payload_is_refused() {
             };
             mine.unwrap().payload = theirs.as_ref().unwrap().payload.clone();
         };
-        // Attributes are not needed to read, but a lie about them is a lie all the same.
+        // Forged attributes are rejected even though reading does not need them.
         assert!(is_tampered(read_with(&world, "/ada/one", lie).await), "{part}");
     }
 }
@@ -244,7 +243,7 @@ async fn proofs_of_odd_shape_are_refused() {
 #[tokio::test]
 async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
     let (world, _, _) = two_files().await;
-    // Another user of the same cluster signs a perfectly good entry, in a home of their own.
+    // Another user of the cluster signs a valid entry in their own home.
     let eve = world.cluster.register("eve").await;
     let theirs = world.cluster.login(&eve, &StateDir::at(world.dir.path().join("eve"))).await;
     put(&theirs, "/eve/one", b"evil", &PutOptions::standard()).await.unwrap();
@@ -266,7 +265,7 @@ async fn an_entry_is_not_shown_unless_somebody_with_a_role_signed_it() {
 #[tokio::test]
 async fn a_session_that_the_user_did_not_open_is_refused() {
     let (world, _, _) = two_files().await;
-    // The certificate of the session that wrote the file is answered with another session's.
+    // Return another session's certificate in place of the writer's.
     let other = world.again("other").await;
     put(&other, "/ada/three", b"x", &PutOptions::standard()).await.unwrap();
     let reader = world.again("reader").await;
@@ -302,12 +301,12 @@ async fn older_answers_are_refused() {
     world.put("/ada/one", b"new").await;
     assert!(world.get("/ada/one").await.unwrap() == b"new");
 
-    // The whole answer of before: its revision is lower than what was seen.
+    // Replay the old response, whose revision is lower than one already seen.
     let replay = old.clone();
     *world.cluster.on_read.lock() = Some(Box::new(move |answer| *answer = replay.clone()));
     let refused = world.get("/ada/one").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
-    // The same under a revision that pretends to be new: the version is older than what was seen.
+    // Replay it with a forged revision. The version is still older than one already seen.
     let mut replay = old;
     replay.revision = u64::from(u32::MAX);
     replay.position = Bytes::new();
@@ -366,7 +365,7 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
     }
     let home = path("/ada");
     let first = world.session.list(&home, false).await.unwrap();
-    // What an honest cluster says of it, to be said again later.
+    // Record the honest digests for a later replay.
     let kept = Arc::new(Mutex::new(None));
     let keep = Arc::clone(&kept);
     *world.cluster.on_list.lock() =
@@ -391,7 +390,7 @@ async fn a_listing_of_what_is_known_does_not_go_back() {
             matches!(refused, Err(ClientError::Tampered { .. } | ClientError::RolledBack { .. }));
         assert!(typed, "{number}: {refused:?}");
     }
-    // Leaves that nobody has are asked for, and are not what they were said to be.
+    // Forged digests make the client fetch the entry, notice the mismatch and list everything again.
     *world.cluster.on_list.lock() = Some(Box::new(|answer| {
         if let Some(digest) = answer.digests.first_mut() {
             digest.leaves = vec![7; 96].into();
@@ -428,8 +427,7 @@ async fn chunks_that_were_touched_release_no_byte() {
     }
 }
 
-/// Goal: one holder that gives something else costs nobody a read. Method: one answer is touched, and the next
-/// one is not.
+/// One corrupt response must not fail a read: the client retries and gets the right chunk.
 #[tokio::test]
 async fn a_chunk_that_was_touched_is_asked_for_once_more() {
     let world = World::new().await;
@@ -481,7 +479,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
     let lies: Vec<(Lie, bool)> = vec![
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.clear()), false),
         (Box::new(|receipts: &mut Vec<Bytes>| receipts.truncate(1)), false),
-        // One node twice: with the same receipt, and with two different ones.
+        // The same node twice: with one receipt, and with two different ones.
         (Box::new(|receipts: &mut Vec<Bytes>| receipts[1] = receipts[0].clone()), false),
         (
             Box::new(move |receipts: &mut Vec<Bytes>| {
@@ -494,7 +492,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
             }),
             false,
         ),
-        // Signed by somebody else, for another length, by a node nobody knows.
+        // Wrong signing key, wrong length, unknown node.
         (
             Box::new(move |receipts: &mut Vec<Bytes>| {
                 receipts[1] = forge(&decode("receipt", &receipts[1]).unwrap());
@@ -530,7 +528,7 @@ async fn nothing_is_committed_without_two_good_receipts() {
         };
         assert!(typed, "{number}");
     }
-    // True receipts, of another chunk.
+    // Valid receipts for a different chunk.
     let mut first = None;
     *world.cluster.on_put.lock() = Some(Box::new(move |answer| {
         for stored in &mut answer.stored {
@@ -554,12 +552,12 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     let refused = |result: Result<(), ClientError>| {
         matches!(result, Err(ClientError::UnsafeSessionFile { .. }))
     };
-    // On a disk.
+    // A file on disk is rejected.
     let disk = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
     assert!(refused(SessionFile::at(disk.path().join("session")).save(&state)));
     assert!(!disk.path().join("session").exists());
 
-    // In memory, and private.
+    // A private file in memory is accepted.
     let memory = tempfile::Builder::new().prefix("coffer-test").tempdir_in("/dev/shm").unwrap();
     let file = SessionFile::at(memory.path().join("dir/session"));
     assert!(matches!(file.load(), Err(ClientError::NotLoggedIn)));
@@ -571,7 +569,7 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     let session = Session::resume_over(world.cluster.clone(), loaded, &state_dir).unwrap();
     put(&session, "/ada/file", b"x", &PutOptions::standard()).await.unwrap();
 
-    // Others may read it, or enter; or it is a link.
+    // Reject a file or directory that others can access, a symlink, and a corrupt file.
     let mode = |mode| std::fs::Permissions::from_mode(mode);
     let cannot_load = || matches!(file.load(), Err(ClientError::UnsafeSessionFile { .. }));
     std::fs::set_permissions(file.path(), mode(0o640)).unwrap();
@@ -596,8 +594,8 @@ async fn sessions_are_kept_only_where_nobody_else_can_read_them() {
     assert!(matches!(file.load(), Err(ClientError::NotLoggedIn)));
 }
 
-/// Goal: no server gets a signature that it can use when it suits it. Method: a change is refused because log time is a
-/// year ahead, as a lying gateway would have it; nothing more is signed, and the error is about clocks.
+/// A gateway rejects a bundle, claiming that log time is a year ahead. The client must report a clock error instead of
+/// signing a bundle that could be submitted much later.
 #[tokio::test]
 async fn nothing_is_signed_for_a_time_that_has_not_come() {
     let world = World::new().await;
@@ -617,7 +615,7 @@ async fn nothing_is_signed_for_a_time_that_has_not_come() {
     world.session.remove(&path("/ada/file"), false).await.unwrap();
 }
 
-/// Goal: who names a chunk before its owner's change is in the log does not keep the owner from storing the file.
+/// Another file that references a chunk before its owner commits must not block the upload.
 #[tokio::test]
 async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
     let world = World::new().await;
@@ -635,8 +633,8 @@ async fn a_chunk_that_was_claimed_before_is_sealed_anew() {
     assert_eq!(world.cluster.chunk_count(), 6);
 }
 
-/// Goal: one lie of a gateway about the revision does not shut the user out of the honest cluster. Method: the highest
-/// revision there can be, in an answer to a read and in a listing, as the members signed it and without a signature.
+/// A gateway forges the highest possible revision, in a read and in a listing, with and without the member's signature
+/// attached. Later honest responses must still be accepted.
 #[tokio::test]
 async fn a_revision_that_no_member_signed_shuts_nobody_out() {
     let world = World::new().await;
@@ -667,14 +665,14 @@ async fn a_revision_that_no_member_signed_shuts_nobody_out() {
         let again = world.again("state").await;
         assert!(read(&again, "/ada/dir/file").await.unwrap() == noise(100, 1));
     }
-    // And still nobody is shown what was before.
+    // Rollback detection still works.
     *world.cluster.on_read.lock() = Some(Box::new(|answer| answer.revision = 1));
     let refused = world.get("/ada/dir/file").await;
     assert!(matches!(refused, Err(ClientError::RolledBack { .. })), "{refused:?}");
 }
 
-/// Goal: a member whose clock is wrong costs a put some seconds and no error, and a ticket that is refused for good is told
-/// at once. Method: storage nodes refuse so many tickets, for this reason.
+/// Storage nodes reject a number of tickets. Expired tickets, as from a member with a wrong clock, are retried with a
+/// delay; other rejections fail quickly.
 #[tokio::test(start_paused = true)]
 async fn tickets_of_a_wrong_clock_are_waited_out() {
     for (reason, refused, calls, is_stored) in [

@@ -1,16 +1,15 @@
-//! All features together, against a plain model. Four users and two groups work on a few names, so that sharing, moves,
-//! history and key rotation collide. The cluster is honest and steps never overlap, so no step may report tampering or a
-//! conflict. [`secrecy`] checks that no step exposes content without announcing it.
+//! Model-based test of all features together. Four users and two groups work on a few names, so that sharing, moves,
+//! history and key rotation interact. The cluster is honest and steps never overlap, so no step may report tampering or
+//! a conflict. [`secrecy`] checks that no step exposes content without announcing it.
 //!
 //! A run is a script with one step per line, such as `7 ann mv /ann/a /ann/b`. A failure prints the seed and the shrunk
 //! script; once the fault is fixed, add the script to `combined/regressions.txt`.
 //!
-//! | variable | meaning |
-//! |---|---|
-//! | `COFFER_SEED` | the first seed |
-//! | `SEEDS` | the number of seeds |
-//! | `COFFER_SHRINK` | the number of failures to shrink; 1 by default |
-//! | `COFFER_SCRIPTS` | a file to replay in place of `regressions.txt` |
+//! Environment variables:
+//! - `COFFER_SEED`: the first seed.
+//! - `SEEDS`: the number of seeds.
+//! - `COFFER_SHRINK`: the number of failures to shrink; 1 by default.
+//! - `COFFER_SCRIPTS`: a file to replay in place of `regressions.txt`.
 //!
 //! To add an operation, give it a variant, a syntax and a template in [`operations`]. The compiler then asks for its
 //! effect in [`predict`] and its call in [`execute`].

@@ -7,7 +7,7 @@ use super::sharing::{People, is_denied, names, write};
 use super::*;
 use crate::{AttrChange, Draft, MemoryBudget};
 
-/// Opens a file, or starts it if the name is free.
+/// Opens a file, or creates a draft of a new one if it does not exist.
 pub(super) async fn open(session: &Session, at: &RemotePath) -> Result<Draft, ClientError> {
     let (lookup, budget) = (session.lookup(at, true).await?, MemoryBudget::default());
     if lookup.info.is_some() {
@@ -34,7 +34,7 @@ async fn random_edits_match_a_vector() {
         let dice = noise(4000, seed);
         let mut dice = dice.chunks(4).map(|it| u32::from_le_bytes(it.try_into().unwrap()) as usize);
         let mut below = |bound: usize| dice.next().unwrap() % bound;
-        // Around the inline limit, small slots and large slots.
+        // Sizes near the inline limit, and for small and large slots.
         let size = [9000, 300_000, 3 * MIB + 5][usize::from(seed) % 3];
         let (name, mut model) = (format!("/ada/{seed}"), noise(size * usize::from(seed % 2), seed));
         world.put(&name, &model).await;

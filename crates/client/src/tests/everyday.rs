@@ -1,4 +1,4 @@
-//! Files and names as people have them.
+//! Real-world files: Unicode names, interrupted downloads, procfs and extended attributes.
 
 use super::syncs::APPLY;
 use super::*;
@@ -6,8 +6,8 @@ use crate::file::reader::SLOTS_AHEAD;
 use crate::local::xattrs;
 use crate::types::options::PutTreeOptions;
 
-/// Goal: a tree from macOS, where accents are characters of their own, goes in and is kept in step in both directions, without a
-/// second file of the same name. Two files of one name are not taken for one.
+/// A tree with decomposed (NFD) names uploads and syncs back without duplicates. Two local files with the same
+/// normalised name are reported as a failure.
 #[tokio::test]
 async fn names_as_macos_writes_them() {
     let world = World::new().await;
@@ -41,7 +41,7 @@ async fn put_2(session: &Session, to: &str) {
     put(session, to, b"2", &PutOptions::standard()).await.unwrap();
 }
 
-/// Goal: what an interrupted download has fetched is not fetched again, and is never taken for a file.
+/// An interrupted download does not fetch its finished chunks again, and its partial file is never uploaded.
 #[tokio::test]
 async fn a_download_goes_on_where_it_was() {
     let world = World::new().await;
@@ -66,12 +66,12 @@ async fn a_download_goes_on_where_it_was() {
     let silent = Arc::new(Silent);
     let options = PutTreeOptions::standard();
     let report = world.session.put_tree(&dir, &path("/ada/down"), &options, silent).await.unwrap();
-    assert_eq!(report.files, 0, "it is no file");
+    assert_eq!(report.files, 0, "the partial download is not uploaded");
 
     *world.cluster.before_get.lock() = None;
     let before = world.cluster.calls("get_chunk");
     get().await.unwrap();
-    assert!(world.cluster.calls("get_chunk") - before < slots as u64, "some were there");
+    assert!(world.cluster.calls("get_chunk") - before < slots as u64, "finished chunks are reused");
     assert!(fs::read(dir.join("film")).unwrap() == content);
     assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
 }

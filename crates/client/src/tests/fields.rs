@@ -22,14 +22,14 @@ use self::exceptions::EXCEPTIONS;
 use self::fixture::Fixture;
 use self::operations::{FAMILIES, Family, operation};
 
-/// The answers by which nearly every operation finds shares, users and authors. To save time, each is altered only in the families
-/// that depend on it most.
+/// The responses through which nearly every operation finds shares, users and authors. To save time, each is altered
+/// only in the families that depend on it most.
 const LOOKUPS: [&str; 7] = ["shared", "vaults", "user", "record", "object", "path", "walk"];
 
-/// Of the alterations with one key, one runs.
+/// The deduplication key of an alteration: only one alteration per key is run.
 fn key(it: &Alteration<'_>, lookups: &[&str]) -> Option<String> {
     let (path, field, how) = (it.site.path.as_str(), it.site.name(), it.how);
-    // These select the key, so every operation gets them.
+    // These fields select the encryption key, so they are altered in every operation.
     if matches!(
         (field, how),
         ("Entry.vault", How::Foreign | How::Stale) | ("SharedVault.vault", How::Stale)

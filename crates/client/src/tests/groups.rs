@@ -1,4 +1,4 @@
-//! Groups: people come and go, and what is shared with a group follows.
+//! Groups: access to what is shared with a group follows its membership.
 
 use coffer_model::name::UserName;
 use coffer_model::object::Role;
@@ -31,8 +31,7 @@ pub(super) async fn members(by: &Session, group: &str) -> Vec<(String, bool)> {
     members.into_iter().map(|member| (member.user.to_string(), member.is_admin)).collect()
 }
 
-/// Goal: what is shared with a group is there for whoever is in it, as long as they are. Method: a folder in somebody's home;
-/// one member writes, one is taken out, one comes later.
+/// A folder shared with a group is accessible to exactly its current members, as they join and are removed.
 /// Proves S63 of docs/semantics.md.
 #[tokio::test]
 async fn a_group_works_on_a_folder() {
@@ -51,7 +50,7 @@ async fn a_group_works_on_a_folder() {
     assert!(read(ada, "/ada/plans/b").await.unwrap() == b"by bob");
     assert!(read(&carol, "/ada/plans/a").await.is_err());
 
-    // Carol reads what Bob wrote, though he is not on any list of hers.
+    // Carol reads Bob's file, although they are on no access list together.
     add(ada, "team", "carol", false).await.unwrap();
     assert!(read(&carol, "/ada/plans/b").await.unwrap() == b"by bob");
     let vault = async || ada.directory(&path("/ada/plans")).await.unwrap().vault.clone();
@@ -67,7 +66,7 @@ async fn a_group_works_on_a_folder() {
     let known = home(&bob).unwrap();
     write(&carol, "/ada/plans/new", b"not for bob").await.unwrap();
     assert!(read(ada, "/ada/plans/new").await.unwrap() == b"not for bob");
-    // The folder has a new key, sealed to a key of the group that Bob's machine never had.
+    // The folder has a new key, encrypted to a group key that Bob's machine never had.
     assert_eq!(epoch(&*vault().await), before + 1);
     let now = home(&carol).unwrap();
     assert!(now.key(epoch(&now)).is_some() && known.key(epoch(&now)).is_none());
@@ -80,7 +79,7 @@ async fn a_group_works_on_a_folder() {
     assert!(read(&carol, "/ada/plans/a").await.is_err());
 }
 
-/// Goal: a group has a home, whose members write there, and whose administrators say who is in it.
+/// Members write in the group's home, and its admins control the membership.
 /// Proves S63, S64 of docs/semantics.md.
 #[tokio::test]
 async fn a_group_has_a_home() {
@@ -102,7 +101,7 @@ async fn a_group_has_a_home() {
     assert!(add(&bob, "team", "carol", false).await.is_err());
     assert!(read(&carol, "/team/docs/f").await.is_err());
 
-    // The last administrator stays, and another one can take over.
+    // The last admin cannot be removed, but another can take over.
     assert!(matches!(remove(ada, "team", "ada").await, Err(ClientError::Invalid { .. })));
     add(ada, "team", "bob", true).await.unwrap();
     remove(&bob, "team", "ada").await.unwrap();
@@ -111,7 +110,7 @@ async fn a_group_has_a_home() {
     write(&carol, "/team/docs/f", b"by carol").await.unwrap();
     assert!(read(&bob, "/team/docs/f").await.unwrap() == b"by carol");
 
-    // A part of it for somebody else, and a part for some of them only.
+    // Share one folder with a non-member, and restrict another to one member.
     people.give(&bob, "/team/docs", "ada", Role::Reader).await;
     assert!(read(ada, "/team/docs/g").await.unwrap() == b"by ada");
     assert!(write(ada, "/team/docs/g", b"2").await.is_err());
@@ -122,7 +121,7 @@ async fn a_group_has_a_home() {
     assert!(read(&bob, "/team/pay/f").await.unwrap() == b"1");
 }
 
-/// Goal: mistakes are named, and a group stands for the people in it and nothing else.
+/// Invalid group operations fail with specific errors. Groups cannot be nested.
 #[tokio::test]
 async fn groups_contain_users() {
     let people = People::new().await;
@@ -148,8 +147,7 @@ async fn groups_contain_users() {
     assert_eq!(groups.iter().map(|it| it.name.as_str()).collect::<Vec<_>>(), ["other", "team"]);
 }
 
-/// Goal: somebody who writes in the homes of two people at the same time is believed by each of them, though neither knows
-/// the other.
+/// A guest writes concurrently in the homes of two users who do not know each other. Both can verify the writes.
 #[tokio::test]
 async fn one_writes_for_two_who_do_not_know_each_other() {
     let people = People::new().await;
@@ -168,7 +166,7 @@ async fn one_writes_for_two_who_do_not_know_each_other() {
     }
 }
 
-/// Goal: what a member wrote stays readable when a directory below is shared with others later, or moved into another share.
+/// A member's files stay readable after their directory is shared separately or moved into another share.
 #[tokio::test]
 async fn what_members_wrote_outlasts_the_list() {
     let people = People::new().await;
@@ -193,7 +191,7 @@ async fn what_members_wrote_outlasts_the_list() {
     }
 }
 
-/// Goal: who is in many groups writes wherever one of them may.
+/// A user in many groups can write wherever one of them can.
 #[tokio::test]
 async fn one_of_many_groups_is_enough() {
     let people = People::new().await;
@@ -212,8 +210,8 @@ async fn one_of_many_groups_is_enough() {
     assert!(read(ada, "/ada/d/g").await.unwrap() == b"by bob");
 }
 
-/// Goal: the owner reads on when a member of a group writes after somebody else has left it, also a single file; and members
-/// remove, rename and restore what was shared by itself in the group's home.
+/// The owner can read a shared file that a member writes after another member's removal. Members can rename, remove and
+/// restore a nested share in the group's home.
 #[tokio::test]
 async fn owners_and_members_go_on() {
     let people = People::new().await;
@@ -237,12 +235,12 @@ async fn owners_and_members_go_on() {
     people.give(ada, "/team/d", "erin", Role::Reader).await;
     bob.rename(&path("/team/d"), &path("/team/e")).await.unwrap();
     carol.remove(&path("/team/e"), true).await.unwrap();
-    // Somebody loses access to all of it meanwhile.
+    // A member is removed while the folder is in the trash.
     remove(ada, "team", "bob").await.unwrap();
     carol.undelete(&path("/team/e")).await.unwrap();
     assert!(read(&carol, "/team/e/f").await.unwrap() == b"1");
 
-    // A restricted part is for those on its list, and `access` says so.
+    // A restricted folder is open only to its own list, as `access` reports.
     carol.mkdir(&path("/team/pay"), false).await.unwrap();
     write(&carol, "/team/pay/f", b"1").await.unwrap();
     ada.change_access(&path("/team/pay"), &AccessChange::Restrict(true)).await.unwrap();
@@ -252,7 +250,7 @@ async fn owners_and_members_go_on() {
     people.give(ada, "/team/pay", "team", Role::Reader).await;
     assert!(read(&carol, "/team/pay/f").await.unwrap() == b"1");
 
-    // What somebody can open through a group is told as well.
+    // Access through a group is reported too.
     let shared = ada.shared_with(&user("carol")).await.unwrap();
     let told: Vec<String> = shared.iter().map(|item| item.path.to_string()).collect();
     assert!(told.contains(&"/ada/f".to_owned()) && told.contains(&"/team".to_owned()), "{told:?}");

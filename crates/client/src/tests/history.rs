@@ -1,4 +1,4 @@
-//! What a path has held, the trash, and going back.
+//! Version history of paths, the trash, restores and rollbacks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::types::options::Guards;
 use crate::types::progress::Silent;
 use crate::types::stat::How;
 
-/// What a path has held, newest first: its number, its length, and how it left.
+/// A path's history, newest first: version number, length and kind of removal.
 async fn rows(world: &World, of: &str) -> Vec<(u64, u64, Option<How>)> {
     let versions = world.session.versions(&path(of)).await.unwrap();
     versions.iter().map(|it| (it.version, it.length, it.gone.map(|gone| gone.how))).collect()
@@ -29,7 +29,7 @@ async fn restore(world: &World, of: &str, which: Which) {
     world.session.restore(&path(of), which, &path(of)).await.unwrap();
 }
 
-/// Goal: a path has one history, across removal, a new file, and a rename over it; and any of it comes back.
+/// A path has one history across removal, re-creation and a rename over it, and every version can be restored.
 #[tokio::test]
 async fn a_path_has_one_history() {
     let world = World::new().await;
@@ -42,13 +42,13 @@ async fn a_path_has_one_history() {
     let expected =
         [(4, 4, None), (3, 3, Some(How::Replaced)), (2, 2, Some(How::Removed)), (1, 1, None)];
     assert_eq!(rows(&world, "/ada/doc").await, expected);
-    // The name that the editor used still tells what it held.
+    // The temporary name keeps its own history.
     assert_eq!(rows(&world, "/ada/tmp").await, [(1, 4, Some(How::Moved))]);
     for (version, content) in [(1, "1"), (2, "22"), (3, "333"), (4, "4444")] {
         let bytes = world.session.open(&path("/ada/doc"), Some(version)).await.unwrap();
         assert_eq!(bytes.length(), content.len() as u64);
     }
-    // Page by page it is the same.
+    // Pagination returns the same versions.
     let (mut paged, mut token) = (Vec::new(), None::<String>);
     loop {
         let page =
@@ -63,7 +63,7 @@ async fn a_path_has_one_history() {
 
     restore(&world, "/ada/doc", Which::Version(1)).await;
     assert!(world.get("/ada/doc").await.unwrap() == b"1");
-    // What was in its place can be brought back in turn.
+    // The version that the restore displaced can be restored in turn.
     restore(&world, "/ada/doc", Which::Version(4)).await;
     assert!(world.get("/ada/doc").await.unwrap() == b"4444");
     let to = path("/ada/second");
@@ -72,7 +72,7 @@ async fn a_path_has_one_history() {
     assert!(world.get("/ada/doc").await.unwrap() == b"4444");
 }
 
-/// Goal: a file that only an earlier directory of the same path had comes back by its path.
+/// A file that existed only in an earlier directory at the same path can be restored by its path.
 #[tokio::test]
 async fn a_file_of_a_removed_directory_comes_back_alone() {
     let world = World::new().await;
@@ -81,7 +81,7 @@ async fn a_file_of_a_removed_directory_comes_back_alone() {
     world.put("/ada/p/only", b"2").await;
     world.put("/ada/p/both", b"old").await;
     session.remove(&path("/ada/p"), true).await.unwrap();
-    // Its directory is not there, so it is made.
+    // The missing parent directory is created.
     restore(&world, "/ada/p/only", Which::Last).await;
     assert!(world.get("/ada/p/only").await.unwrap() == b"2");
     assert_eq!(session.list(&path("/ada/p"), false).await.unwrap().len(), 1);
@@ -114,7 +114,7 @@ async fn the_trash_tells_where_things_were_and_until_when() {
     };
     let removed = |name: &str, length| (format!("/ada/a/b{name}"), How::Removed, length);
     let all = [removed("", 0), removed("/two", 3), removed("/one", 3)];
-    // What a removed directory held is named by where it was.
+    // Entries of a removed directory are listed under their original paths.
     let in_order = |mut items: Vec<_>| {
         items.sort();
         items
@@ -143,7 +143,7 @@ async fn the_trash_lists_a_deleted_folder_whose_name_was_reused() {
     assert_eq!(read(session, "/ada/old/draft").await.unwrap(), b"draft");
 }
 
-/// Goal: a path gives back what it held, whatever its file has become elsewhere.
+/// Restoring a path yields the content it had, whatever has happened to the moved file since.
 #[tokio::test]
 async fn what_was_moved_comes_back_as_it_left() {
     let world = World::new().await;
@@ -162,7 +162,7 @@ async fn what_was_moved_comes_back_as_it_left() {
     }
 }
 
-/// Goal: setting a directory back touches nothing outside it, also not what was in it then.
+/// A rollback changes nothing outside its directory, including items that were moved out of it.
 #[tokio::test]
 async fn what_was_moved_out_of_a_directory_is_left_alone() {
     let world = World::new().await;
@@ -187,7 +187,7 @@ async fn what_was_moved_out_of_a_directory_is_left_alone() {
     assert_eq!(tree(session).await, before);
 }
 
-/// Goal: each path brings back what it held, by whatever detour that came into the trash.
+/// A path's content can be restored even if it reached the trash by way of another path.
 #[tokio::test]
 async fn detours_are_no_obstacle() {
     let world = World::new().await;
@@ -201,7 +201,7 @@ async fn detours_are_no_obstacle() {
     session.undelete(&path("/ada/x")).await.unwrap();
     assert!(world.get("/ada/x").await.unwrap() == b"one");
 
-    // Written before the directory had this name.
+    // These versions were written before the directory was renamed.
     session.mkdir(&path("/ada/first"), false).await.unwrap();
     world.put("/ada/first/f", b"1").await;
     world.put("/ada/first/f", b"2").await;
@@ -212,7 +212,7 @@ async fn detours_are_no_obstacle() {
     session.restore(&f, Which::Revision(oldest), &f).await.unwrap();
     assert!(world.get("/ada/second/f").await.unwrap() == b"1");
 
-    // Any listed version can be read, whatever its path is now.
+    // Any listed version can be read, whatever is at its path now.
     session.remove(&path("/ada/x"), false).await.unwrap();
     assert_eq!(session.open(&path("/ada/x"), Some(1)).await.unwrap().length(), 3);
     session.mkdir(&path("/ada/x"), false).await.unwrap();
@@ -221,7 +221,7 @@ async fn detours_are_no_obstacle() {
     assert!(matches!(missing, ClientError::IsADirectory { .. }), "{missing:?}");
 }
 
-/// Goal: a look at the trash is no reason to refuse the past.
+/// Listing the trash must not make an older state look like a rollback.
 #[tokio::test]
 async fn the_past_can_be_read_after_the_trash() {
     let world = World::new().await;
@@ -235,8 +235,7 @@ async fn the_past_can_be_read_after_the_trash() {
     assert_eq!(then.stat(&path("/ada/f")).await.unwrap().length, 1);
 }
 
-/// Goal: whoever agrees to a preview gets what it told, and loses nothing that was written since; done again, nothing is
-/// left to do.
+/// Applying a preview makes only the previewed changes and keeps later writes. A repeated rollback does nothing.
 #[tokio::test]
 async fn what_changes_after_a_preview_stays() {
     let world = World::new().await;
@@ -265,7 +264,7 @@ async fn what_changes_after_a_preview_stays() {
     assert_eq!(counts(&set_back(SetBackMode::Apply).await), (0, 0, 0, 0));
 }
 
-/// The same for a file that was moved before the preview: it is written to under its new name.
+/// A file that was renamed before the preview, and written afterwards, is left unchanged.
 #[tokio::test]
 async fn what_was_moved_and_changes_after_a_preview_stays() {
     let world = World::new().await;
@@ -278,13 +277,12 @@ async fn what_was_moved_and_changes_after_a_preview_stays() {
     let preview = set_back(SetBackMode::Preview).await.unwrap();
     world.put("/ada/report", b"just now").await;
     let done = set_back(SetBackMode::ApplyPreviewed(preview.revision)).await.unwrap();
-    // It is told under both names.
+    // The failure is reported under both names.
     assert_eq!((done.added, done.changed, done.failed), (0, 0, 2));
     assert!(world.get("/ada/report").await.unwrap() == b"just now");
 }
 
-/// Goal: what is there stays there, if what should take its place cannot come back. Method: a server says of a file that
-/// it has no name, though it was restored elsewhere meanwhile.
+/// A server falsely claims that a file is unlinked, so restoring it fails. The file at the target must remain.
 #[tokio::test]
 async fn what_cannot_come_back_displaces_nothing() {
     let world = World::new().await;
@@ -304,7 +302,7 @@ async fn what_cannot_come_back_displaces_nothing() {
     assert!(world.get("/ada/f").await.unwrap() == b"new");
 }
 
-/// Goal: a guard never passes for content that its caller has not seen.
+/// A precondition from an earlier file of the same name must not match.
 #[tokio::test]
 async fn guards_hold_when_a_name_is_used_again() {
     let world = World::new().await;
@@ -343,7 +341,7 @@ async fn guards_hold_when_a_name_is_used_again() {
     assert!(world.get("/ada/f").await.unwrap() == b"g");
 }
 
-/// A server that does not know the past shows the present, which must not be taken for it.
+/// A server without history support returns the current state, which must not be accepted as the past one.
 #[tokio::test]
 async fn the_present_is_not_taken_for_the_past() {
     let world = World::new().await;
@@ -362,9 +360,9 @@ async fn the_present_is_not_taken_for_the_past() {
     assert!(matches!(then.stat(&path("/ada/f")).await, Err(ClientError::OtherRelease)));
 }
 
-// -- any moment, against a plain tree -------------------------------------------------------------
+// Property test: every past state, against recorded copies of the tree.
 
-/// Paths with their content; none for directories.
+/// Paths with their content; `None` for directories.
 type Tree = BTreeMap<String, Option<Vec<u8>>>;
 
 #[derive(Clone, Debug)]
@@ -373,13 +371,13 @@ enum Action {
     MakeDirectory(u8),
     Rename(u8, u8),
     Remove(u8),
-    /// Back to one of the moments so far.
+    /// Roll back to an earlier state.
     GoBack(u16),
-    /// A path back to what it held at one of them.
+    /// Restore one path from an earlier state.
     Restore(u8, u16),
 }
 
-/// Six names at the top, and six in each of two of them.
+/// Maps a byte to one of four top-level names, or to one of four names in each of the first two.
 fn place(of: u8) -> String {
     match of % 12 {
         top @ 0..4 => format!("/ada/{top}"),
@@ -402,7 +400,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     )
 }
 
-/// Everything there is, with all content.
+/// Reads the whole tree with its content.
 async fn tree(session: &Session) -> Tree {
     let (_, mut walk) = session.walk_tree(&path("/ada"), usize::MAX).await.unwrap();
     let mut tree = Tree::new();
@@ -423,7 +421,7 @@ async fn play(actions: Vec<Action>) {
     let mut moments = vec![(revision(&world), first)];
     for action in actions {
         let pick = |when: u16| usize::from(when) % moments.len();
-        // Whether it can be done is for others to test; here it counts what is there afterwards.
+        // Failures are ignored: only the resulting state matters here.
         let _ = match &action {
             Action::Put(at, what) => {
                 let content = vec![*what; usize::from(*what) * 64];
@@ -465,8 +463,8 @@ async fn play(actions: Vec<Action>) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
-    /// Goal: any moment can be read back, gone back to, and any path set back to what it held. Method: random changes,
-    /// with a copy of the whole tree for each moment.
+    /// Applies random changes and records the tree after each. Every state can be read, rolled back to, and restored
+    /// path by path.
     #[test]
     fn any_moment_comes_back(actions in actions()) {
         tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(play(actions));

@@ -1,4 +1,4 @@
-//! Files from people's machines, what people publish, and what they write to each other.
+//! Downloads from peers, publishing, messages and lending.
 
 use std::time::SystemTime;
 
@@ -12,7 +12,7 @@ use crate::peer::messages::{Incoming, Outgoing, Wanted};
 use crate::peer::published::PublishOptions;
 use crate::testing::peers::{FakePeer, Manner};
 
-/// A file, and machines of other people that say they have it.
+/// A stored file, and peers that claim to have it.
 struct Network {
     world: World,
     content: Vec<u8>,
@@ -38,7 +38,7 @@ impl Network {
         Self { world, content, peers }
     }
 
-    /// Fetches the file to a folder, and gives how many chunks the storage nodes had to give.
+    /// Downloads the file, and returns how many chunks came from the storage nodes.
     async fn get(&self, session: &Session) -> u64 {
         let before = self.world.cluster.calls("get_chunk");
         let to = self.world.dir.path().join("film");
@@ -60,13 +60,13 @@ async fn a_file_comes_from_those_who_have_it() {
     assert_eq!(network.world.session.ways().peers.calls, 8);
 }
 
-/// Goal: a machine that is not what it should be costs time and no wrong byte, and is not asked again. Method: each kind, alone,
-/// and beside one that is honest.
+/// A faulty peer only costs time, and one that sends corrupt data is not asked again. Runs each fault alone and beside
+/// an honest peer.
 #[tokio::test]
 async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
     let bad =
         [Manner::Lies, Manner::Stalls, Manner::Refuses, Manner::Lacks, Manner::Leaves { after: 2 }];
-    // All are made first: that work would hold up the handshakes of the others, which have a second.
+    // Build all networks first: that work would delay the handshakes, which time out after a second.
     let mut networks = Vec::new();
     for manner in bad {
         let alone = Network::new(&[manner]).await;
@@ -77,23 +77,23 @@ async fn a_bad_peer_costs_a_chunk_and_no_wrong_byte() {
         network.get(&network.world.session).await;
         if manner == Manner::Lies {
             let lies = network.peers[0].given();
-            assert_eq!(network.get(&network.world.session).await, 0, "the honest one gives all");
+            assert_eq!(network.get(&network.world.session).await, 0, "the honest peer serves all chunks");
             assert_eq!(network.peers[0].given(), lies, "the liar is not asked again");
         }
-        // Certificates decide who is asked for which chunk. One time in 256 all are asked of the liar at first.
+        // Certificates decide which peer serves which chunk. In 1 of 256 runs, all chunks go to the faulty peer first.
         assert!(network.peers[1].given() > 0, "{manner:?}");
     });
     futures_util::future::join_all(tried).await;
 }
 
-/// Goal: a moment in which the metadata members are silent does not send everybody to the storage nodes for the rest of a file.
+/// A brief outage of the metadata members must not move the rest of the download to the storage nodes.
 #[tokio::test]
 async fn a_peer_that_pauses_is_asked_again() {
     let network = Network::with_chunks(4, &[Manner::Pauses]).await;
     assert_eq!(network.get(&network.world.session).await, 0);
 }
 
-/// Goal: machines go on giving while a new leader does not know them yet.
+/// Peers stay in use while a new leader does not know them yet.
 #[tokio::test]
 async fn peers_that_the_cluster_forgets_go_on_giving() {
     let network = Network::new(&[Manner::Gives]).await;
@@ -109,7 +109,7 @@ async fn peers_that_the_cluster_forgets_go_on_giving() {
     assert!(cluster.calls("find_sources") > 1);
 }
 
-/// Goal: a slow machine does not set the pace of a download: the storage nodes give beside it.
+/// A slow peer must not limit the download: the storage nodes are used in parallel.
 #[tokio::test]
 async fn a_slow_peer_holds_nobody_up() {
     let network = Network::with_chunks(48, &[Manner::Slow]).await;
@@ -118,7 +118,7 @@ async fn a_slow_peer_holds_nobody_up() {
     assert!(network.peers[0].given() >= 4);
 }
 
-/// Goal: what the storage nodes have lost comes from a machine that has it, also from a busy one beside a liar.
+/// Chunks that the storage nodes have lost come from a peer, even an overloaded one beside a corrupt one.
 #[tokio::test]
 async fn a_lost_chunk_comes_from_any_peer_that_has_it() {
     let network = Network::new(&[Manner::Overloaded, Manner::Lies]).await;
@@ -127,7 +127,7 @@ async fn a_lost_chunk_comes_from_any_peer_that_has_it() {
     assert_eq!(network.peers[0].given(), 8);
 }
 
-/// Goal: another machine at the address of one that has the file, with another certificate, is not spoken to.
+/// A machine at a peer's address with a different certificate is not used.
 #[tokio::test]
 async fn a_machine_has_to_show_its_certificate() {
     let network = Network::new(&[Manner::Gives]).await;
@@ -141,12 +141,12 @@ async fn a_machine_has_to_show_its_certificate() {
     assert_eq!(stranger.given(), 0);
 }
 
-/// Goal: a limit holds for what is stored and for what is fetched, whoever gives it.
+/// The bandwidth limit applies to uploads, and to downloads from any source.
 #[tokio::test]
 async fn transfers_keep_to_their_limit() {
     let network = Network::new(&[Manner::Gives]).await;
     network.world.session.limit_bandwidth(2 << 20);
-    // The first of eight chunks begins at once.
+    // The first of the eight chunks starts at once.
     let (least, began) = (Duration::from_millis(3500), std::time::Instant::now());
     network.get(&network.world.session).await;
     let fetched = began.elapsed();
@@ -159,7 +159,7 @@ pub(super) fn about(text: &str) -> PublishOptions {
     PublishOptions { about: Some(text.to_owned()), ..PublishOptions::default() }
 }
 
-/// Goal: what somebody publishes is found and read by everybody who is logged in, and nothing else of that home is.
+/// Every logged-in user can find and read a publication, but nothing else in that home.
 /// Proves S66 of docs/semantics.md.
 #[tokio::test]
 async fn what_is_published_is_found_and_read_by_everybody() {
@@ -193,11 +193,11 @@ async fn what_is_published_is_found_and_read_by_everybody() {
     }
     assert!(write(&bob, "/ada/public/poem", b"other").await.is_err());
     assert_eq!(names(&bob, "/").await, ["bob"], "what is public is searched, not listed");
-    // Who comes later finds it too.
+    // A user who registers later finds it too.
     let carol = people.join("carol").await;
     assert_eq!(carol.search("poem").await.unwrap().len(), 1);
 
-    // What has changed is published again, and what it has lost is gone there too.
+    // Republishing removes the entries that the source no longer has.
     ada.remove(&path("/ada/trips/2024"), true).await.unwrap();
     ada.publish(&path("/ada/trips"), &PublishOptions::default(), &Silent).await.unwrap();
     assert!(read(&bob, "/ada/public/trips/2024/sea.jpg").await.is_err());
@@ -222,7 +222,7 @@ pub(super) fn texts(inbox: &crate::peer::messages::Inbox) -> Vec<String> {
     inbox.messages.iter().map(text).collect()
 }
 
-/// Goal: messages come once, in their order, whichever machine shows them, and those of strangers are only counted.
+/// Messages arrive once and in order across a user's machines. Those from unknown senders are only counted.
 /// Proves S67 of docs/semantics.md.
 #[tokio::test]
 async fn messages_come_once_and_in_order() {
@@ -275,14 +275,14 @@ async fn messages_come_once_and_in_order() {
     }
 }
 
-/// One round of lending, as `coffer peer` makes it.
+/// Runs one round of lending, as `coffer peer` does.
 async fn lend(world: &World, cache: &Arc<ChunkCache>, room: u64, restores: bool) -> Lent {
     cache.tidy_lent(room, SystemTime::now()).unwrap();
     let options = LendOptions { restores, bytes_per_second: 0 };
     world.session.lend(&[path("/ada")], cache, &options).await.unwrap()
 }
 
-/// Goal: room that is full causes no traffic, and the copy of a former version makes room for the current one.
+/// A full cache causes no downloads, and the replica of a previous version is evicted for the current one.
 #[tokio::test]
 async fn full_lent_room_holds_the_current_versions() {
     let world = World::new().await;
@@ -312,11 +312,11 @@ async fn full_lent_room_holds_the_current_versions() {
     assert_eq!(
         (round().await, kept()),
         ((1, 0), 2),
-        "the former version has most of the current one"
+        "the previous version shares most chunks with the current one"
     );
 }
 
-/// Goal: who lends room keeps whole sealed copies within it, and gives back what the storage nodes have lost.
+/// A lender keeps complete replicas within its space limit, and restores chunks that the storage nodes have lost.
 #[tokio::test]
 async fn lent_copies_bring_back_what_was_lost() {
     let world = World::new().await;

@@ -266,7 +266,7 @@ async fn a_restore_reveals_no_later_version_and_keeps_a_files_restriction() {
     assert!(is_denied(&read(bob, "/ada/p/own").await));
 }
 
-/// Before each write of the rollback, a copy of the cluster's state is kept. Bob finds nothing secret in any of them.
+/// Snapshots the cluster before each write of the rollback. Bob must find no secret in any snapshot.
 /// Proves S82 of docs/semantics.md.
 #[tokio::test]
 async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
@@ -320,7 +320,7 @@ async fn a_rollback_never_shows_what_was_written_under_a_restriction() {
     }
 }
 
-/// The file is reverted in the home, where only its owner reads. Each write in turn is the one that fails.
+/// The file is reverted in the home, which only its owner can read. Each write in turn is made to fail.
 #[tokio::test]
 async fn an_interrupted_rollback_finds_what_it_has_set_aside() {
     for writes in 0..3 {

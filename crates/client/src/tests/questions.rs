@@ -1,5 +1,5 @@
-//! What members tell whom: every question that there is about a shared file and one beside it, by people of every standing who
-//! know all ids. A new question fails here until it has a row.
+//! Authorisation of queries. Users with every kind of access, who know all IDs, send every query about a shared file
+//! and a private one. A new query fails here until it has a row.
 
 use std::collections::BTreeSet;
 
@@ -17,18 +17,18 @@ use super::sharing::{People, write};
 use super::*;
 use crate::metadata::verify::id_bytes;
 
-/// Who is told.
+/// Who may receive an answer.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum For {
-    /// People who may read there.
+    /// Users with read access.
     Readers,
     /// The owner of the home.
     Owner,
-    /// Anybody, for it tells nothing of a file.
+    /// Any user, because the answer reveals nothing about a file.
     All,
 }
 
-/// What there is to ask about: a directory, a file in it, and the file's name.
+/// The IDs to query: a directory, a file in it, and the file's entry.
 struct Known {
     home: InodeId,
     directory: InodeId,
@@ -80,7 +80,7 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
         ("moment", For::All, vec![Query::Moment(pb::MomentQuery { time_ms: u64::MAX })]),
         ("holdings", For::Readers, vec![Query::Holdings(holdings)]),
         ("trash", For::Readers, vec![Query::Trash(trash)]),
-        // Only one's own requests are known to be there.
+        // Only the caller's own requests are found.
         (
             "request",
             For::All,
@@ -118,9 +118,9 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
             For::Readers,
             vec![Query::Vaults(pb::VaultsQuery { without_keys: true, inode: file })],
         ),
-        // Tested below: it is answered, with as much as the caller may know.
+        // Tested below: the answer is filtered to what the caller may see.
         ("shared", For::All, vec![Query::Shared(pb::SharedQuery::default())]),
-        // Who knows the hash has seen a change that was signed under it.
+        // A caller who knows the hash has already seen a change signed under it.
         (
             "record",
             For::All,
@@ -130,7 +130,7 @@ fn questions(known: &Known) -> Vec<(&'static str, For, Vec<Query>)> {
     ]
 }
 
-/// The kinds of questions, as the definition of the API has them.
+/// The kinds of query in the proto definition.
 fn kinds() -> BTreeSet<String> {
     let files = prost_types::FileDescriptorSet::decode(coffer_proto::DESCRIPTORS).unwrap();
     let messages = files.file.iter().flat_map(|file| &file.message_type);
@@ -156,7 +156,7 @@ impl Known {
     }
 }
 
-/// Whether an answer tells nothing at all.
+/// Whether an answer has no content.
 fn is_empty(answer: &Answer) -> bool {
     match answer {
         Answer::Walk(walk) => walk.steps.is_empty(),
@@ -185,7 +185,7 @@ async fn only_readers_are_told_of_a_file() {
     let private = Known::of(ada, "/ada/private", "f").await;
     let named: BTreeSet<String> =
         questions(&team).iter().map(|(kind, ..)| (*kind).to_owned()).collect();
-    assert_eq!(named, kinds(), "say who may ask this");
+    assert_eq!(named, kinds(), "every query needs a row");
 
     let callers =
         [("owner", ada), ("reader", &reader), ("removed", &removed), ("stranger", &stranger)];
@@ -233,7 +233,7 @@ async fn only_readers_are_told_of_a_file() {
         }
     }
 
-    // What somebody has access to is told to them, and to who administers it.
+    // A user's shares are listed only to that user and to their admins.
     let of = |session: &Session| Bytes::copy_from_slice(session.principal().as_bytes());
     for (who, whom, expected) in
         [(ada, of(&reader), 1), (&reader, of(ada), 0), (&stranger, of(&reader), 0)]

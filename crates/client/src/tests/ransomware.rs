@@ -1,4 +1,5 @@
-//! The engine notices readable files being replaced with encrypted ones, and nothing else.
+//! Ransomware detection: readable files that are replaced with encrypted ones raise a warning, and ordinary work does
+//! not.
 
 use coffer_model::object::Role;
 

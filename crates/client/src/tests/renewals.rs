@@ -1,4 +1,4 @@
-//! People who get new keys, because somebody else may have the old ones.
+//! Rotation of a user's keys after a suspected compromise.
 
 use coffer_model::object::Role;
 
@@ -6,8 +6,8 @@ use super::sharing::{People, names, write};
 use super::*;
 use crate::namespace::acl::groups::GroupChange;
 
-/// Goal: whoever gets new keys keeps everything, others follow without being asked, and the old keys open nothing that comes
-/// later. Method: Bob has files, shares with Ada, is in a folder and a group of hers, and wrote in both before.
+/// Bob has his own files, a share with Ada, and access to a folder and a group of hers. After each key rotation he
+/// keeps all access, others follow automatically, and his old session is rejected.
 /// Proves S65 of docs/semantics.md.
 #[tokio::test]
 async fn new_keys_keep_what_was_shared() {
@@ -47,25 +47,25 @@ async fn new_keys_keep_what_was_shared() {
             let place = format!("{directory}/{turn}");
             write(&new, &place, place.as_bytes()).await.unwrap();
         }
-        // Ada writes where Bob reads, with keys that are sealed to his new ones.
+        // Ada writes to the shared folder, with keys encrypted to Bob's new ones.
         write(ada, "/ada/d/both", b"by ada").await.unwrap();
         assert!(read(&new, "/ada/d/both").await.unwrap() == b"by ada");
         assert_eq!(new.renew_shares().await.unwrap(), 0);
         let epoch = new.metadata.own_home().generation;
         assert_eq!(epoch, turn, "the home has a new root key");
         let vault = ada.directory(&path("/ada/d")).await.unwrap().vault.clone();
-        assert!(vault.shared().unwrap().leaf.epoch >= turn, "and so has what is shared with him");
+        assert!(vault.shared().unwrap().leaf.epoch >= turn, "the shared folder has a new key");
     }
     let now = ada.fingerprint(&"bob".parse().unwrap()).await.unwrap();
     assert_ne!(now, known);
-    // Somebody who meets Bob only now, and has Ada's list with his first identity.
+    // A user who has never seen Bob verifies Ada's list, which has his first identity.
     let carol = people.join("carol").await;
     people.give(ada, "/ada/d", "carol", Role::Reader).await;
     assert!(read(&carol, "/ada/d/1").await.unwrap() == b"/ada/d/1");
     assert!(read(&carol, "/ada/d/3").await.unwrap() == b"/ada/d/3");
 }
 
-/// Goal: lists that name somebody before and after new keys are both believed, by a program that has met neither.
+/// A new machine verifies access lists that name a user before and after their key rotation.
 #[tokio::test]
 async fn lists_from_before_and_after_stand_side_by_side() {
     let people = People::new().await;

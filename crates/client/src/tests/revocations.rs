@@ -13,7 +13,7 @@ use super::*;
 use crate::testing::START_MS;
 use crate::{AccessChange, GroupChange, Moment, PutTreeOptions, SetBackMode};
 
-/// The group `team` of ada and bob, its admins, and cy.
+/// The group `team`, with the admins Ada and Bob and the member Cy.
 async fn team() -> (People, Session, Session, Session) {
     let people = People::new().await;
     let (ada, bob, cy) =
@@ -77,7 +77,7 @@ async fn a_tree_is_stored_while_members_come_and_go() {
     assert!(report.failures.is_empty(), "{:?}", report.failures);
 }
 
-/// Goal: nothing is encrypted under an exposed key, not even in an attempt that the servers would reject.
+/// Nothing is encrypted with an exposed key, not even in an attempt that the servers would reject.
 #[tokio::test]
 async fn keys_are_rotated_before_the_first_attempt_at_any_depth() {
     let (people, ada, _bob, _cy) = team().await;
@@ -170,7 +170,7 @@ async fn a_group_admin_revokes_access_to_a_folder_that_she_cannot_read() {
     assert_eq!(names(&bob, "/team/hr").await, ["inner", "old"]);
 }
 
-/// Goal: a group outlives the number of records and of keys that fit in one answer, and its history is verified once.
+/// A group stays usable with more records and keys than fit in one response, and its history is verified only once.
 #[tokio::test]
 async fn a_long_group_history_is_verified_once() {
     let (people, ada, _bob, _cy) = team().await;

@@ -1,4 +1,4 @@
-//! Looking for names in parts.
+//! Paginated search by name.
 
 use std::collections::BTreeMap;
 
@@ -8,8 +8,8 @@ use super::sharing::{People, write};
 use super::*;
 use crate::namespace::find::FindLimits;
 
-/// Looks for names with an `x` in parts of at most `found` and `looked_at`; gives how often each was found, and in how many parts.
-/// `between` runs between parts.
+/// Searches for names that contain `x`, with the given page limits. Returns how often each path was found, and the
+/// number of pages. `between` runs between pages.
 async fn search(
     session: &Session,
     below: &str,
@@ -27,7 +27,7 @@ async fn search(
             *all.entry(hit.directory.join(hit.entry.name).unwrap().exact()).or_default() += 1;
         }
         parts += 1;
-        assert!(parts < 1_000, "it goes on for ever");
+        assert!(parts < 1_000, "the search does not terminate");
         token = page.next;
         if token.is_none() {
             return (all, parts);
@@ -36,8 +36,8 @@ async fn search(
     }
 }
 
-/// Goal: however small the parts are, each name is found once, also when the cluster has forgotten the listings under way. Method: pages
-/// of two names, so that parts end within one, at its end, and in directories of every kind.
+/// Each name is found once for any page limits, even if listing snapshots expire. Listings have two names per page, so
+/// that search pages end at every kind of position.
 #[tokio::test]
 async fn a_search_in_parts_finds_each_name_once() {
     let world = World::new().await;
@@ -61,13 +61,14 @@ async fn a_search_in_parts_finds_each_name_once() {
             };
             let (found, parts) = search(&world.session, "/ada", limits, between).await;
             assert_eq!(found, expected, "{limits:?}, {is_forgotten}");
-            assert_eq!(parts == 1, limits.1 == 44, "one part is enough only where all fits");
+            assert_eq!(parts == 1, limits.1 == 44, "one page is enough only if everything fits");
             world.cluster.snapshots_lost.store(0, Ordering::Relaxed);
         }
     }
 }
 
-/// Goal: what stays there is found, whatever comes and goes meanwhile, also the directory that is being looked at.
+/// Entries that exist throughout are found despite concurrent changes, including removal of the directory being
+/// searched.
 #[tokio::test]
 async fn a_search_goes_on_while_names_come_and_go() {
     let world = World::new().await;
@@ -92,7 +93,7 @@ async fn a_search_goes_on_while_names_come_and_go() {
     }
 }
 
-/// Goal: a directory that has come to the path of another one meanwhile is searched from its first name.
+/// A directory that replaces another during the search is searched from its start.
 #[tokio::test]
 async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
     let world = World::new().await;
@@ -118,7 +119,7 @@ async fn a_directory_that_takes_the_place_of_another_is_searched_whole() {
     );
 }
 
-/// Goal: a search from the top goes through all that one may see, and a token is good for its own search only.
+/// A search from `/` covers everything the user can see, and a token is valid only for its own search.
 #[tokio::test]
 async fn a_search_from_the_top_sees_what_is_shared() {
     let people = People::new().await;
@@ -145,7 +146,7 @@ async fn a_search_from_the_top_sees_what_is_shared() {
     assert!(matches!(refused, Err(ClientError::WrongPageToken)), "{refused:?}");
 }
 
-/// Goal: where the cluster has forgotten a listing, the search asks for what is left, and not for all names again.
+/// After a snapshot expires, the search lists only the remaining names.
 #[tokio::test]
 async fn a_forgotten_listing_goes_on_behind_the_last_name() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! What users are told when shares are moved, replaced and restored.
+//! The access changes that are reported when shares are moved, replaced and restored.
 
 use coffer_model::object::Role;
 

@@ -1,4 +1,4 @@
-//! People who share: what each of them sees, can do, and cannot open any more.
+//! Sharing: what each role can see and do, and what a revoked user cannot decrypt.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use coffer_model::object::{Kind, Role};
 use super::*;
 use crate::namespace::acl::sharing::AccessChange;
 
-/// Ada, whose home it is, and others in the same cluster.
+/// A cluster with the user Ada, to which tests add other users.
 pub(super) struct People {
     pub(super) world: World,
     dir: tempfile::TempDir,
@@ -22,7 +22,7 @@ impl People {
         self.join_twice(name).await.0
     }
 
-    /// Somebody with two machines.
+    /// Registers a user and logs in on two machines.
     pub(super) async fn join_twice(&self, name: &str) -> (Session, Session) {
         let user = self.world.cluster.register(name).await;
         let login = async |machine: String| {
@@ -56,8 +56,7 @@ pub(super) fn is_denied<T>(answer: &Result<T, ClientError>) -> bool {
     matches!(answer, Err(ClientError::Denied { .. }))
 }
 
-/// Goal: two people work on one folder, each sees the other's changes, and a third sees nothing. Method: everything a client
-/// does with files, by both.
+/// Two users work in one folder and see each other's changes, while a third sees nothing.
 /// Proves S56, S58, S62 of docs/semantics.md.
 #[tokio::test]
 async fn two_people_work_on_one_folder() {
@@ -94,8 +93,8 @@ async fn two_people_work_on_one_folder() {
     assert!(read(&bob, "/ada/work/plans/new/deep/b").await.unwrap() == b"by ada");
 
     let moved = bob.rename(&path("/ada/work/plans"), &path("/ada/work/plans2")).await;
-    assert!(moved.is_err(), "what is shared by itself keeps its name");
-    // Ada may. Bob keeps the old path until she changes the list.
+    assert!(moved.is_err(), "a guest cannot rename a share root");
+    // The owner can rename it. Bob keeps the old path until she changes the access list.
     ada.rename(&path("/ada/work/plans"), &path("/ada/ideas")).await.unwrap();
     assert!(read(&bob, "/ada/work/plans/a").await.unwrap() == long[1..]);
     people.give(ada, "/ada/ideas", "bob", Role::Writer).await;
@@ -103,7 +102,6 @@ async fn two_people_work_on_one_folder() {
     assert!(read(&bob, "/ada/ideas/a").await.unwrap() == long[1..]);
 }
 
-/// Goal: a reader changes nothing, whatever the call.
 /// Proves S56 of docs/semantics.md.
 #[tokio::test]
 async fn a_reader_reads() {
@@ -130,8 +128,8 @@ async fn a_reader_reads() {
     assert!(read(ada, "/ada/d/f").await.unwrap() == b"1");
 }
 
-/// Goal: who was removed is refused, and can open nothing that is sealed afterwards, even where the servers hand it out.
-/// Method: the keys that Bob's session had before are tried on what is there then.
+/// A revoked user is denied, and their old keys decrypt nothing written afterwards, even if the servers supply the
+/// ciphertext.
 /// Proves S59 of docs/semantics.md.
 #[tokio::test]
 async fn who_was_removed_opens_nothing_new() {
@@ -149,7 +147,7 @@ async fn who_was_removed_opens_nothing_new() {
     assert!(is_denied(&read(&bob, "/ada/d/sub/f").await));
     assert!(is_denied(&write(&bob, "/ada/d/sub/f", b"mine").await));
 
-    // Carol writes next, and renews what Bob knows on the way.
+    // Carol's next write rotates the keys that Bob knows.
     write(&carol, "/ada/d/sub/f", b"new").await.unwrap();
     write(&carol, "/ada/d/sub/g", b"new too").await.unwrap();
     assert!(read(ada, "/ada/d/sub/f").await.unwrap() == b"new");
@@ -167,7 +165,7 @@ async fn who_was_removed_opens_nothing_new() {
     let opened = crate::metadata::inode::child_secret(&cluster, parent, &g.entry);
     assert!(opened.is_err(), "the key of a new file");
 
-    // Everything from before is still there for the others, in all its versions.
+    // The remaining users can still read all earlier versions.
     assert_eq!(carol.versions(&f).await.unwrap().len(), 2);
     assert!(carol.read_range(&f, Some(1), 0, 9).await.unwrap() == b"old");
     people.give(ada, "/ada/d", "bob", Role::Reader).await;
@@ -175,7 +173,7 @@ async fn who_was_removed_opens_nothing_new() {
     assert!(read(&bob, "/ada/d/sub/f").await.unwrap() == b"new");
 }
 
-/// Goal: a single file can be shared, and nothing else of its directory is seen.
+/// A single file can be shared without revealing the rest of its directory.
 /// Proves S56, S58, S62 of docs/semantics.md.
 #[tokio::test]
 async fn a_single_file_is_shared() {
@@ -194,7 +192,7 @@ async fn a_single_file_is_shared() {
     assert!(is_denied(&read(&bob, "/ada/g").await));
     assert!(is_denied(&write(&bob, "/ada/h", b"x").await));
     assert!(is_denied(&bob.remove(&path("/ada/f"), false).await));
-    // Below a list that Carol knows nothing of, she is refused for her role all the same.
+    // Carol's role is enforced even below an access list that she cannot see.
     let carol = people.join("carol").await;
     ada.mkdir(&path("/ada/d"), false).await.unwrap();
     write(ada, "/ada/d/f", b"one").await.unwrap();
@@ -205,7 +203,7 @@ async fn a_single_file_is_shared() {
     assert_eq!(ada.versions(&path("/ada/f")).await.unwrap().len(), 2);
 }
 
-/// Goal: a restricted folder is for its own list, and people see who has access and why.
+/// A restricted folder is open only to its own list, and `access` reports who has access and why.
 /// Proves S57 of docs/semantics.md.
 #[tokio::test]
 async fn a_restricted_folder_keeps_others_out() {
@@ -245,7 +243,7 @@ async fn a_restricted_folder_keeps_others_out() {
     );
 }
 
-/// Goal: what is moved from one share into another is for the people there.
+/// An item that moves to another share gets that share's readers.
 /// Proves S62 of docs/semantics.md.
 #[tokio::test]
 async fn a_move_between_shares_changes_who_reads() {
@@ -266,7 +264,7 @@ async fn a_move_between_shares_changes_who_reads() {
     );
     write(&carol, "/ada/c/d/f", b"by carol").await.unwrap();
     assert!(read(ada, "/ada/c/d/f").await.unwrap() == b"by carol");
-    // Back home, where only Ada is.
+    // Move it to Ada's private home.
     ada.rename(&path("/ada/c/d"), &path("/ada/d")).await.unwrap();
     assert!(read(ada, "/ada/d/f").await.unwrap() == b"by carol");
     write(ada, "/ada/d/f", b"by ada").await.unwrap();
@@ -276,7 +274,6 @@ async fn a_move_between_shares_changes_who_reads() {
     assert!(read(&carol, "/ada/d/f").await.unwrap() == b"by ada");
 }
 
-/// Goal: access ends by itself at its time.
 /// Proves S60 of docs/semantics.md.
 #[tokio::test]
 async fn access_ends_at_its_time() {
@@ -300,7 +297,7 @@ async fn access_ends_at_its_time() {
     assert!(people.world.cluster.keep_ms.load(Ordering::Relaxed) > 0);
 }
 
-/// Goal: sharing with a name that nobody has, and other mistakes, say what is wrong and change nothing.
+/// Invalid access changes fail with specific errors and change nothing.
 #[tokio::test]
 async fn mistakes_are_named() {
     let people = People::new().await;
@@ -324,8 +321,7 @@ async fn mistakes_are_named() {
     assert_eq!(ada.access(&f).await.unwrap().len(), 1);
 }
 
-/// Goal: one shared directory lies in another. Whichever was shared first, and whoever joins or leaves, those on either list
-/// read and write what their list opens.
+/// With one share nested in another, users on either list keep their access as others are added and revoked.
 #[tokio::test]
 async fn a_shared_directory_lies_in_another() {
     let people = People::new().await;
@@ -352,7 +348,7 @@ async fn a_shared_directory_lies_in_another() {
     assert!(read(&inner, "/ada/w/in/sub/g").await.unwrap() == b"4");
 }
 
-/// Goal: an admin who changes a list goes on using what is shared, on every machine.
+/// An admin who changes an access list keeps access on all their machines.
 /// Proves S56 of docs/semantics.md.
 #[tokio::test]
 async fn an_admin_changes_the_list() {
@@ -372,14 +368,14 @@ async fn an_admin_changes_the_list() {
     assert!(read(ada, "/ada/m/f").await.unwrap() == b"3");
     assert!(read(&elsewhere, "/ada/m/f").await.unwrap() == b"3");
     assert_eq!(elsewhere.shared().await.unwrap().len(), 1);
-    // Restricting a part of it shuts nobody out who does it.
+    // The admin who restricts a subfolder keeps access to it.
     carol.mkdir(&path("/ada/m/own"), false).await.unwrap();
     carol.change_access(&path("/ada/m/own"), &AccessChange::Restrict(true)).await.unwrap();
     write(&carol, "/ada/m/own/f", b"1").await.unwrap();
     assert!(read(ada, "/ada/m/own/f").await.unwrap() == b"1");
 }
 
-/// Goal: who may not open a restricted directory is told so, and sees all around it.
+/// A user who is denied a restricted directory can still read everything around it.
 #[tokio::test]
 async fn a_restricted_directory_is_closed_and_nothing_else() {
     let people = People::new().await;
@@ -400,7 +396,7 @@ async fn a_restricted_directory_is_closed_and_nothing_else() {
     assert!(read(&bob, "/ada/w/open").await.unwrap() == b"1");
     assert_eq!(names(&bob, "/ada/w").await, ["file", "open", "secret"]);
 
-    // Whoever goes through the tree gets the rest.
+    // Tree operations process the accessible entries.
     let (_, mut walk) = bob.walk_tree(&path("/ada/w"), usize::MAX).await.unwrap();
     let mut seen = Vec::new();
     while let Some(visit) = walk.next().await.unwrap() {
@@ -417,8 +413,7 @@ async fn a_restricted_directory_is_closed_and_nothing_else() {
     assert_eq!(names(&bob, "/bob/w").await, ["open"]);
 }
 
-/// Goal: a list that changes while files are put stops none of them. Method: a tree is put while its directory is shared,
-/// with one more person each time, and somebody is taken off the list again.
+/// Granting and revoking access during a tree upload fails none of its files.
 #[tokio::test]
 async fn a_tree_is_put_while_its_list_changes() {
     let people = People::new().await;
@@ -454,8 +449,7 @@ async fn a_tree_is_put_while_its_list_changes() {
     }
 }
 
-/// Goal: whoever loses access while changes wait loses only those. Method: changes in the own home and in the share go in one
-/// bundle, after the list has changed.
+/// Ops in the user's own home and in a just-revoked share go in one bundle. Only the op in the share fails.
 #[tokio::test]
 async fn a_lost_share_takes_no_other_change_along() {
     let people = People::new().await;
@@ -480,8 +474,8 @@ async fn a_lost_share_takes_no_other_change_along() {
     assert_eq!(names(ada, "/ada/d").await, Vec::<String>::new());
 }
 
-/// Goal: what is shared by itself in a restricted directory opens also for who has access to the directory above; and `sync` names
-/// what it cannot open, in both directions, and goes on.
+/// A share inside a restricted directory stays accessible to a guest of the outer directory. `sync` skips what it
+/// cannot open in both directions, and continues.
 #[tokio::test]
 async fn a_restricted_directory_hides_no_share_in_it() {
     let people = People::new().await;

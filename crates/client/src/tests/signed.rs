@@ -37,7 +37,7 @@ fn take() -> AccessChange {
     AccessChange::Take { user: "bob".parse().unwrap() }
 }
 
-/// Ada has the confirmed file `/ada/docs/file`, and Bob exists.
+/// A signing cluster in which Ada has the confirmed file `/ada/docs/file`, and a session of Bob.
 async fn world() -> (World, Session) {
     let world = World::signing().await;
     let bob = world.cluster.register("bob").await;
@@ -48,7 +48,7 @@ async fn world() -> (World, Session) {
     (world, bob)
 }
 
-/// Member 1 leaves everything out of listings, and denies the last name of every walk that ends in a file.
+/// Makes member 1 return empty listings, and omit files from path walks.
 pub(super) fn hide_files(world: &World) {
     *world.cluster.on_list.lock() = Some(Box::new(|page| {
         page.entries.clear();
@@ -208,7 +208,7 @@ async fn a_write_under_a_genuine_head_must_be_in_the_log() {
             return forward(request);
         }
         let (since, reply) = (request.header().unwrap().since, forward(request)?);
-        // Another entry takes the place of the write.
+        // Replace the write in the log with another entry.
         cluster.restore(&before);
         cluster.tick(START_MS + 1);
         let check = (Method::Check, vec![0; 4].into());

@@ -1,4 +1,4 @@
-//! Two trees that are made the same, in both directions.
+//! One-way sync, in both directions.
 
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
@@ -100,7 +100,7 @@ fn assert_numbers(report: &SyncReport, expected: [u64; 4]) {
     assert_eq!(numbers(report), expected, "{report:?}");
 }
 
-/// Writes down what was told.
+/// Records the reported differences.
 #[derive(Default)]
 struct Told(Mutex<Vec<String>>);
 
@@ -148,7 +148,7 @@ async fn assert_same(world: &World, local: &Path) {
     fs::remove_dir_all(&copy).unwrap();
 }
 
-/// Makes a tree differ from what it was in every way.
+/// Changes a tree in every way that a sync must detect.
 fn change(tree: &Path) {
     fs::write(tree.join("deep/1"), b"other content").unwrap();
     fs::write(tree.join("new"), b"new").unwrap();
@@ -159,7 +159,7 @@ fn change(tree: &Path) {
     symlink("somewhere else", tree.join("deep/link")).unwrap();
     fs::remove_dir_all(tree.join("deep/er/and")).unwrap();
     fs::remove_file(tree.join("deep/3")).unwrap();
-    // What was a file is a directory, and the other way round.
+    // Replace a file with a directory, and a directory with a file.
     fs::remove_file(tree.join("deep/4")).unwrap();
     fs::create_dir(tree.join("deep/4")).unwrap();
     fs::write(tree.join("deep/4/inside"), b"x").unwrap();
@@ -167,7 +167,7 @@ fn change(tree: &Path) {
     fs::write(tree.join("empty"), b"a file now").unwrap();
 }
 
-/// What is told of [`change`].
+/// The differences that [`change`] produces.
 const DIFFERENCES: &[&str] = &[
     "+ deep/4",
     "+ deep/4/inside",
@@ -198,7 +198,7 @@ async fn a_remote_tree_becomes_like_the_local_one() {
         session.sync_to_remote(&local, &remote, &options, told.clone()).await.unwrap()
     };
 
-    // The plan changes nothing; what is done is what it says.
+    // The preview changes nothing, and matches what is applied.
     let planned = sync(PLAN).await;
     assert_eq!(numbers(&planned), [161, 0, 0, 0], "{:?}", planned.failures);
     let plan = told.sorted();
@@ -213,7 +213,7 @@ async fn a_remote_tree_becomes_like_the_local_one() {
         assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", told.sorted());
     }
 
-    // Without leave to delete, what is there stays, and what is of another kind is named.
+    // Without `delete`, extra entries stay, and entries of another kind are reported as failures.
     change(&local);
     session.mkdir(&path("/ada/t/only/there"), true).await.unwrap();
     let kept = sync(APPLY).await;
@@ -225,7 +225,7 @@ async fn a_remote_tree_becomes_like_the_local_one() {
     assert!(told.sorted().contains(&"- only".to_owned()));
     assert_same(&world, &local).await;
     assert_eq!(numbers(&sync(MIRROR).await), [0; 4], "{:?}", told.sorted());
-    // What was deleted can be brought back.
+    // Deleted entries can be restored.
     session.undelete(&path("/ada/t/only")).await.unwrap();
     session.stat(&path("/ada/t/only/there")).await.unwrap();
     session.undelete(&path("/ada/t/deep/er/and")).await.unwrap();
@@ -258,7 +258,7 @@ async fn a_local_tree_becomes_like_the_remote_one() {
         assert_eq!((numbers(&again), again.unchanged), ([0; 4], 160), "{:?}", told.sorted());
     }
 
-    // The remote tree changes in every way, and the local one is the older.
+    // Change the remote tree in every way, leaving the local one behind.
     change(&source);
     let mirror = MIRROR;
     session.sync_to_remote(&source, &remote, &mirror, Arc::new(Silent)).await.unwrap();
@@ -309,7 +309,7 @@ async fn content_is_compared_where_asked_for() {
         fs::write(local.join(name), noise(50_000, 1)).unwrap();
     }
     session.sync_to_remote(&local, &remote, &APPLY, Arc::new(Silent)).await.unwrap();
-    // Other content under the old time, and a new time over the old content.
+    // One file has new content with its old mtime, and the other a new mtime with its old content.
     let time = fs::metadata(local.join("sly")).unwrap().modified().unwrap();
     fs::write(local.join("sly"), noise(50_000, 2)).unwrap();
     let file = fs::File::options().write(true).open(local.join("sly")).unwrap();
@@ -339,7 +339,7 @@ async fn names_that_a_server_hides_cost_no_files() {
     session.sync_to_local(&home, &local, &APPLY, Arc::new(Silent)).await.unwrap();
     let before = shape(&local);
 
-    // A gateway says that the home is empty, and that each name does not exist.
+    // A gateway claims that the home is empty, and that no name exists.
     *world.cluster.on_list.lock() = Some(Box::new(|answer| {
         answer.entries.clear();
         answer.digests.clear();
@@ -362,7 +362,7 @@ async fn names_that_a_server_hides_cost_no_files() {
     *world.cluster.on_list.lock() = None;
     *world.cluster.on_read.lock() = None;
 
-    // Neither a sync nor a put takes the trash for the user's files.
+    // Neither a sync nor a put treats the trash as user files.
     let done = session.sync_to_local(&home, &local, &MIRROR, Arc::new(Silent)).await.unwrap();
     assert_eq!((done.deleted, done.trash), (0, None));
     let again = session.sync_to_remote(&local, &home, &MIRROR, Arc::new(Silent)).await.unwrap();

@@ -1,4 +1,4 @@
-//! Whole trees, local and remote.
+//! Uploads and downloads of directory trees.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -19,7 +19,7 @@ use crate::types::filter::TRASH;
 use crate::types::options::{GetOptions, PutOptions, PutTreeOptions};
 use crate::types::progress::{Progress, Silent, TreeReport};
 
-/// What can be compared of a tree: path, kind and mode, time, content. What a sync removed is no part of it.
+/// The comparable state of a local tree: path, kind and mode, mtime and content. Excludes the sync trash.
 pub(super) fn shape(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
     let mut shape = Vec::new();
     let mut open = vec![root.to_owned()];
@@ -46,7 +46,7 @@ pub(super) fn shape(root: &Path) -> Vec<(PathBuf, u32, i64, Vec<u8>)> {
     shape
 }
 
-/// A tree with everything a tree may have.
+/// Creates a tree with every kind of entry.
 pub(super) fn plant(root: &Path) {
     fs::create_dir_all(root.join("empty")).unwrap();
     fs::create_dir_all(root.join("deep/er/and/deeper")).unwrap();
@@ -97,7 +97,7 @@ async fn a_tree_comes_back_as_it_was() {
     assert_eq!(got.bytes, put.bytes);
     assert_eq!(shape(&copy), shape(&local));
 
-    // Once more goes on with what is missing, and nothing is replaced unless it is asked for.
+    // A second download fetches what is missing, and overwrites only on request.
     fs::write(copy.join("deep/1"), b"changed").unwrap();
     fs::remove_file(copy.join("deep/2")).unwrap();
     let again = reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap();
@@ -107,7 +107,7 @@ async fn a_tree_comes_back_as_it_was() {
     assert_clean(&reader.get_tree(&remote, &copy, &options, silent.clone()).await.unwrap());
     assert_eq!(shape(&copy), shape(&local));
 
-    // Put again: only what changed.
+    // A second upload sends only the changed file.
     fs::write(local.join("deep/1"), b"changed").unwrap();
     let options = PutTreeOptions { skip_unchanged: true, ..PutTreeOptions::standard() };
     let put = world.session.put_tree(&local, &remote, &options, silent).await.unwrap();
@@ -163,14 +163,14 @@ async fn links_below_the_target_are_not_followed() {
     let options = GetOptions { overwrite: true, ..GetOptions::standard() };
     let got =
         world.session.get_tree(&path("/ada/t"), &copy, &options, Arc::new(Silent)).await.unwrap();
-    // The directory is refused; the file replaces the link, not what it points at.
+    // The directory fails. The file replaces the symlink, not its target.
     assert_eq!((got.files, got.failed), (1, 1), "{:?}", got.failures);
     assert!(fs::read(copy.join("file")).unwrap() == b"theirs");
     assert!(!fs::symlink_metadata(copy.join("file")).unwrap().is_symlink());
     assert!(fs::read(outside.join("file")).unwrap() == b"mine");
     assert_eq!(fs::read_dir(&outside).unwrap().count(), 1);
 
-    // A link that was fetched is no way out either.
+    // A downloaded symlink is not followed either.
     world.session.mkdir(&path("/ada/u"), false).await.unwrap();
     world.session.symlink(&path("/ada/u/a"), outside.as_os_str().as_bytes()).await.unwrap();
     let two = world.dir.path().join("two");
@@ -232,10 +232,9 @@ async fn one_file_is_fetched_whole_or_not_at_all() {
     assert_eq!(names, ["got"]);
 }
 
+/// On a case-insensitive disk, only one of each group of colliding names is written, even with `overwrite`. The others
+/// are reported, and directories are not merged.
 /// Proves S10 of docs/semantics.md.
-/// Goal: nothing is lost silently where the local file system takes two names for one. Method: the walk
-/// is told that its target does; with `overwrite` too, only one of each takes the name, and directories
-/// are not mixed.
 #[tokio::test]
 async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
     let world = World::new().await;
@@ -260,7 +259,7 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
             assert!(matches!(error, ClientError::Exists { .. }), "{name}: {error}");
             assert!(error.to_string().contains("only in case"), "{error}");
         }
-        // Whoever has a name has it with all that is in it.
+        // The entry that gets a name has only its own content.
         for entry in fs::read_dir(copy.path()).unwrap().map(Result::unwrap) {
             if entry.file_type().unwrap().is_dir() {
                 assert_eq!(fs::read_dir(entry.path()).unwrap().count(), 1);
@@ -271,7 +270,7 @@ async fn names_that_differ_only_in_case_are_reported_where_they_are_one() {
     }
 }
 
-/// Does something to a file once it is open and before it is read.
+/// Runs a callback after a file is opened and before it is read.
 struct Meddler<F>(F);
 
 impl<F: Fn() + Send + Sync> Progress for Meddler<F> {
@@ -280,10 +279,9 @@ impl<F: Fn() + Send + Sync> Progress for Meddler<F> {
     }
 }
 
+/// Modifies an inline or chunked file between opening and reading it. The upload must store the original content or
+/// fail.
 /// Proves S4 of docs/semantics.md.
-/// Goal: what becomes of a local file while it is put never makes a version that is neither the old
-/// nor the new one. Method: the file is meddled with after it was opened and before its first byte is
-/// read. Small files go with the change, large ones as chunks.
 #[tokio::test]
 async fn a_file_is_meddled_with_while_it_is_put() {
     let world = World::new().await;
@@ -297,21 +295,21 @@ async fn a_file_is_meddled_with_while_it_is_put() {
             let options = PutOptions::standard();
             world.session.put_file(&local, &target, &options, &Meddler(meddle)).await
         };
-        // Another file takes its name: the open one is read to its end.
+        // Replaced: the open file is still read to its end.
         let replace = || {
             fs::write(&other, &new).unwrap();
             fs::rename(&other, &local).unwrap();
         };
         assert_eq!(try_put(&replace).await.unwrap().version, 1);
         assert!(world.get(target.to_string().as_str()).await.unwrap() == old);
-        // It is removed.
+        // Removed: the open file is still read.
         assert_eq!(try_put(&|| fs::remove_file(&local).unwrap()).await.unwrap().version, 2);
         assert!(world.get(target.to_string().as_str()).await.unwrap() == old);
-        // It grows: what was there when it was opened is put.
+        // Extended: only the length at the time of opening is uploaded.
         let grow = || fs::write(&local, [&old[..], b"more"].concat()).unwrap();
         assert_eq!(try_put(&grow).await.unwrap().version, 3);
         assert!(world.get(target.to_string().as_str()).await.unwrap() == old);
-        // It is cut short: there is no version of it.
+        // Truncated: the upload fails and creates no version.
         let cut = || fs::write(&local, &old[..length / 2]).unwrap();
         let refused = try_put(&cut).await.unwrap_err();
         assert!(matches!(refused, ClientError::SourceChanged { .. }), "{refused:?}");
@@ -319,9 +317,9 @@ async fn a_file_is_meddled_with_while_it_is_put() {
     }
 }
 
-/// Goal: a folder that only its owner may enter is never open to others: not while it is fetched, not where a wider one
-/// of that name is there, and not after it was copied. One that may not be written to can be fetched again.
-/// Method: modes are looked at each time a file is about to be fetched, and at the end.
+/// A folder with mode 0700 is never accessible to others: during a download, over an existing folder with a wider mode,
+/// or after a remote copy. A read-only folder can be downloaded again. Modes are checked before each file and at the
+/// end.
 #[tokio::test]
 async fn a_private_folder_stays_private() {
     let world = World::new().await;

@@ -1,4 +1,4 @@
-//! `verify` tells what users have removed from what servers have.
+//! `verify` distinguishes removals by users from data lost or hidden by servers.
 
 use coffer_metadata_core::{Overlay, Table, Tables};
 use coffer_model::object::Role;
@@ -9,7 +9,7 @@ use tonic::Status;
 use super::*;
 use crate::{AccessChange, Fate, GroupChange};
 
-/// The changes since the last run, as `PATH FATE`.
+/// The changes since the last run, as `PATH STATUS`.
 async fn changes(session: &Session, of: &str) -> Vec<String> {
     let report = session.verify(&path(of)).await.unwrap();
     assert!(report.is_confirmed_by_all && report.members == 3, "{report:?}");

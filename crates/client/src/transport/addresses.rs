@@ -1,23 +1,24 @@
-//! Which addresses that a server names are tried. A gateway on the internet could name one in the user's own network, and
-//! have the client knock there.
+//! Filters the addresses that servers advertise. Without this, a gateway on the internet could make the client connect
+//! to hosts in the user's private network (SSRF).
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use tokio::net::lookup_host;
 
-/// Where to connect for a node at `named` (`host:port`), as a gateway at `gateway` says; none where it must not be tried.
+/// Returns the address to dial for a node that `gateway` advertises at `advertised` (`host:port`), or `None` if it is
+/// not allowed.
 pub(super) async fn allowed(gateway: &str, named: &str) -> Option<String> {
     let gateway: Vec<SocketAddr> = lookup_host(gateway).await.ok()?.collect();
     if !gateway.iter().all(|address| is_public(address.ip())) {
-        // Who is in the same network as the gateway is where its nodes are.
+        // A gateway with a private address may advertise private nodes.
         return Some(named.to_owned());
     }
-    // What is looked at is what is connected to: a name may mean another address the next time.
+    // Return the checked IP address instead of the name, to prevent DNS rebinding.
     let mut addresses = lookup_host(named).await.ok()?;
     addresses.find(|address| is_public(address.ip())).map(|address| address.to_string())
 }
 
-/// Whether an address is one of this machine, or of a network that people have of their own.
+/// Whether an address is loopback, private or carrier-grade NAT.
 pub fn own_network(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -29,7 +30,7 @@ pub fn own_network(address: IpAddr) -> bool {
     }
 }
 
-/// Whether an address is reached through the internet, as far as its number tells.
+/// Whether an address is in a globally routable range.
 fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(address) => {
@@ -43,7 +44,7 @@ fn is_public(address: IpAddr) -> bool {
                 || is_special)
         }
         IpAddr::V6(address) => {
-            // An IPv4 address for networks that have IPv6 alone (RFC 6052) leads to that one.
+            // A NAT64 address (RFC 6052) is classified by its embedded IPv4 address.
             if let [0x64, 0xff9b, 0, 0, 0, 0, ..] = address.segments() {
                 let [.., a, b, c, d] = address.octets();
                 return is_public(IpAddr::from([a, b, c, d]));
@@ -89,7 +90,7 @@ mod tests {
         }
     }
 
-    /// Goal: whoever names the addresses of a peer sends nobody to the internet, to a metadata service or to many at once.
+    /// Advertised peer addresses must not lead to the internet, a cloud metadata service or a multicast group.
     #[test]
     fn peers_are_in_networks_of_ones_own() {
         for (address, expected) in [
@@ -112,8 +113,7 @@ mod tests {
         }
     }
 
-    /// Goal: a gateway on the internet sends nobody to a host in the user's network. Method: addresses as they are, so
-    /// that nobody is asked for names, and nothing is connected.
+    /// Uses IP literals, so the test makes no DNS lookup and no connection.
     #[tokio::test]
     async fn a_gateway_on_the_internet_names_no_private_address() {
         let (outside, inside) = ("203.0.113.7:7443", "192.168.1.4:7443");

@@ -1,8 +1,7 @@
-//! The way to a cluster: through a gateway, and for chunks straight to the storage nodes where they are
-//! within reach.
+//! The cluster transport: uses a gateway, but sends chunks directly to the storage nodes if they are reachable.
 //!
-//! What the direct way does not get done, the gateway is asked for: its answer is the one that counts. So
-//! nothing that can happen on the direct way is a failure for the caller.
+//! With the automatic route, a failed direct call falls back to the gateway, whose response is authoritative. Direct
+//! failures therefore never reach the caller.
 
 use std::str::FromStr;
 use std::sync::Arc;
@@ -21,19 +20,19 @@ use crate::transport::pinning::Pinned;
 use crate::transport::repeat::{CHUNK_TIMEOUT, Repeats};
 use crate::transport::{Answer, Credentials, PeersTransport, Reach, Traffic, Transport, Ways};
 
-/// Which way chunks go.
+/// The route for chunk traffic.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ChunkRoute {
-    /// Straight to the storage nodes where they are within reach, else through a gateway.
+    /// Directly to the storage nodes if they are reachable, otherwise through a gateway.
     #[default]
     Auto,
     /// Through a gateway only.
     Gateway,
-    /// Straight to the storage nodes only.
+    /// Directly to the storage nodes only.
     Direct,
 }
 
-/// Text that names no route.
+/// The error of parsing a [`ChunkRoute`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected auto, gateway or direct")]
 pub struct UnknownRoute;
@@ -51,7 +50,7 @@ impl FromStr for ChunkRoute {
     }
 }
 
-/// A transport by both ways.
+/// A transport that combines the gateway and direct routes.
 pub struct ClusterTransport {
     gateway: Arc<GatewayTransport>,
     direct: Arc<Direct>,
@@ -88,7 +87,7 @@ impl Count {
 }
 
 impl ClusterTransport {
-    /// `followed` is what is known of the descriptors of the cluster `pinned`.
+    /// `followed` is the verified descriptor chain of the cluster `pinned`.
     pub(crate) fn new(
         gateway: GatewayTransport,
         pinned: &Pinned,
@@ -102,8 +101,7 @@ impl ClusterTransport {
         Self { gateway, direct, route, repeats: Repeats::default(), counts: Counts::default() }
     }
 
-    /// Makes a chunk call as the route allows. `bytes` says how much an answer, or a request,
-    /// carried.
+    /// Makes a chunk call over the configured route. `bytes` returns the payload size for the traffic counters.
     async fn by<T, D, G>(
         &self,
         direct: impl Fn() -> D,
@@ -134,7 +132,7 @@ impl ClusterTransport {
                     return Ok(answer);
                 }
                 Tried::Failed(failure) => {
-                    tracing::debug!(code = ?failure.code(), "a call goes through the gateway after all");
+                    tracing::debug!(code = ?failure.code(), "direct call failed; falling back to the gateway");
                     self.counts.fallen_back.fetch_add(1, Ordering::Relaxed);
                 }
                 Tried::OutOfReach => {}

@@ -1,13 +1,11 @@
-//! Straight to the storage nodes: chunks are placed by the signed layout, as a gateway places them, and go
-//! to the nodes themselves with the ticket the session has anyway.
+//! The direct route to storage nodes. Chunks are placed by the signed layout, as in a gateway, and sent with the
+//! session's ticket.
 //!
-//! Which nodes take calls of clients, and where, is what the gateway tells. That is believed of nobody: the
-//! certificate of whoever answers has to carry the id of a node of the verified descriptor, under the
-//! cluster's authority. So a lie leads nowhere.
+//! The gateway supplies the node addresses, but is not trusted: each node must present a certificate from the cluster's
+//! CA with the ID of a node in the verified descriptor.
 //!
-//! Nodes are looked for in the background, the first time when chunks are first to be carried; calls wait
-//! for that only for a moment. A node whose call breaks is left out until it was looked for again, with
-//! pauses that grow while calls go on to break.
+//! Node discovery runs in the background, starting with the first chunk call, and calls wait for it only briefly. A
+//! node whose call fails is excluded until the next discovery, which backs off while failures continue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,64 +36,62 @@ use tonic::{Code, Status};
 use crate::transport::gateway::GatewayTransport;
 use crate::transport::{Credentials, Reach, Transport, addresses};
 
-/// How long a call waits at most to learn whether nodes are within reach, before it goes through the gateway.
+/// Maximum time a call waits for node discovery before it uses the gateway.
 const WAIT_MAX: Duration = Duration::from_millis(150);
-/// How long looking for the nodes may take in all.
+/// Timeout of one discovery round.
 const LOOK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long who asks which nodes are within reach waits for the answer.
+/// Timeout of an explicit reachability check.
 const REACH_MAX: Duration = Duration::from_secs(2);
-/// How long connecting to one node and shaking hands may take.
+/// Timeout for connecting to one node, including the TLS handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a node may take until its answer begins, and a call in all. A line that is slower is better used
-/// by one copy, to a gateway, than by three.
+/// Timeouts until a node's response starts, and for a whole call. On a slower link, one copy to a gateway is better
+/// than three to the nodes.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// What was learnt of the nodes is learnt anew after this time.
+/// Discovery interval while all nodes are reachable.
 const FRESH_FOR: Duration = Duration::from_secs(60);
-/// Nodes that could not be reached are looked for again after this time, and after twice that, and so on.
+/// Initial discovery interval while some nodes are unreachable. It doubles after each miss.
 const AGAIN_AFTER: Duration = Duration::from_secs(15);
-/// The same where there is no other way.
+/// Discovery interval while some nodes are unreachable and there is no gateway fallback.
 const AGAIN_AT_ONCE: Duration = Duration::from_secs(1);
-/// How often that doubles.
+/// Maximum doublings of the discovery backoff.
 const DOUBLINGS_MAX: u32 = 5;
-/// The most nodes of which connections are kept.
+/// Maximum nodes to keep connections to.
 const NODES_MAX: usize = 1024;
-/// Connections to one node.
+/// Connections per node.
 const CONNECTIONS: usize = 2;
-/// What may be under way to one node.
+/// Maximum bytes in flight per node.
 const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
-/// How long copies behind the caller's back are waited for in the end.
+/// Maximum wait for background replica writes on exit.
 const SETTLE_MAX: Duration = Duration::from_secs(5);
 /// The role in a storage node's certificate.
 const ROLE: &str = "storage";
 
-/// How long a call may wait until it is known which nodes are within reach.
+/// How long a call waits for node discovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// For a moment: there is another way.
+    /// Briefly, because it can fall back to the gateway.
     Short,
-    /// There is none.
+    /// Until discovery finishes, because there is no fallback.
     UntilKnown,
 }
 
-/// What the direct way came to.
+/// The outcome of a direct call.
 pub(super) enum Tried<T> {
-    /// It is done.
     Done(T),
-    /// It was tried in vain.
     Failed(Status),
-    /// The nodes it takes are not within reach.
+    /// Not attempted, because the required nodes are unreachable.
     OutOfReach,
 }
 
-/// The nodes as they were last found.
+/// The result of the latest node discovery.
 struct Found {
     view: View,
-    /// Where they were found, so that connections are kept.
+    /// The address of each connected node, so that the next round can reuse its connections.
     addresses: BTreeMap<NodeId, String>,
-    /// Nodes that the members have not heard from: nobody reaches them.
+    /// Nodes that the metadata members report as unreachable.
     silent: BTreeSet<NodeId>,
-    /// Nodes that take calls of clients, reached or not.
+    /// Number of nodes that accept client connections, whether reached or not.
     open: usize,
 }
 
@@ -104,8 +100,8 @@ impl Found {
         self.view.node(node).is_some_and(|node| !node.is_broken())
     }
 
-    /// Whether a put comes as far from here as from a gateway: to every holder that anybody reaches. Where
-    /// there is no gateway to go to, as many as have to be durable will do.
+    /// Whether a direct put reaches every replica that a gateway could. Without a gateway fallback, the durability
+    /// quorum is enough.
     fn can_put(&self, ids: &[ChunkId], patience: Patience) -> bool {
         ids.iter().all(|id| {
             let (mut usable, mut missed) = (0, 0);
@@ -120,7 +116,7 @@ impl Found {
         })
     }
 
-    /// Whether some holder of each chunk can be asked.
+    /// Whether each chunk has at least one reachable replica.
     fn can_get(&self, ids: &[ChunkId]) -> bool {
         ids.iter().all(|id| self.view.places(id).any(|node| self.is_usable(node)))
     }
@@ -134,23 +130,23 @@ struct State {
     followed: Followed,
     found: Option<Arc<Found>>,
     looking: bool,
-    /// When the nodes were last begun to be looked for.
+    /// When the latest discovery round started.
     looked: Option<Instant>,
-    /// How many times in a row somebody was missing.
+    /// Consecutive rounds that missed a node.
     misses: u32,
 }
 
-/// The ways to the nodes.
+/// Direct connections to the storage nodes.
 pub(super) struct Direct {
     gateway: Arc<GatewayTransport>,
     cluster: ClusterId,
-    /// Whose certificates nodes are accepted with, beside the descriptor's authority, DER.
+    /// Trusted CA certificates (DER), in addition to the descriptor's.
     authorities: Vec<Vec<u8>>,
     tasks: Shutdown,
     state: Mutex<State>,
-    /// How many times the nodes were looked for.
+    /// Number of completed discovery rounds.
     looks: watch::Sender<u64>,
-    /// Some node gave something else than was asked for: every chunk is compared while others can be asked.
+    /// Set once a node has returned a corrupt chunk. Chunks are then verified here, where another replica can be tried.
     doubts: AtomicBool,
 }
 
@@ -173,7 +169,7 @@ impl Direct {
         }
     }
 
-    /// What a call is told for which there is no other way.
+    /// The error for unreachable nodes when there is no gateway fallback.
     pub(super) fn out_of_reach() -> Status {
         let message = "the storage nodes are unreachable from this machine or do not accept client connections; use \
              --route gateway";
@@ -224,10 +220,10 @@ impl Direct {
             Tried::OutOfReach => return Tried::OutOfReach,
         };
         if data.iter().any(Bytes::is_empty) {
-            // It may lie elsewhere by a layout that is not known here yet.
+            // A newer layout may have moved the chunk.
             self.look_again();
         }
-        // Where nobody else can be asked, it counts that every node says it does not have it.
+        // Let the gateway try. Without a fallback, the chunk counts as missing.
         if patience == Patience::Short && data.iter().any(Bytes::is_empty) {
             let message = "no reachable storage node has the chunk";
             let missing = status(Code::Unavailable, Reason::TooFewNodes, message, &[]);
@@ -255,7 +251,7 @@ impl Direct {
         let spread = Spread { view: &found.view, proof: &proof };
         let renew = spread.renew(&request.ticket, &ids, &self.tasks, Arc::new(()));
         match self.outcome(self.in_time(renew).await) {
-            // A gateway may reach those that did not answer.
+            // A gateway may reach the nodes that did not respond.
             Tried::Done(answer) if patience == Patience::Short && !answer.unknown.is_empty() => {
                 let message = "too few storage nodes confirmed that they hold the chunks";
                 Tried::Failed(status(Code::Unavailable, Reason::TooFewNodes, message, &[]))
@@ -270,22 +266,22 @@ impl Direct {
         }
     }
 
-    /// Waits for copies that are still on their way.
+    /// Waits for background replica writes.
     pub(super) async fn settle(&self) {
         if let Err(error) = self.tasks.drain(SETTLE_MAX).await {
-            tracing::debug!(%error, "some third copies are left to the storage nodes");
+            tracing::debug!(%error, "leaving unfinished third replicas to repair");
         }
     }
 
-    /// Looks for the nodes, and says how many were reached.
+    /// Runs discovery if it is due, and reports how many nodes were reached.
     pub(super) async fn reach(self: &Arc<Self>) -> Option<Reach> {
         let found = timeout(REACH_MAX, self.found(Patience::UntilKnown)).await.ok()??;
         let reached = found.view.nodes().filter(|node| !node.is_broken()).count();
         Some(Reach { open: found.open, reached })
     }
 
-    /// What a call comes to within its time. Where it takes longer, the nodes are left alone for a while: which
-    /// of them it was that did not get on is not known.
+    /// Applies [`CALL_TIMEOUT`]. A timeout suspends the whole direct route for a while, because the slow node is
+    /// unknown.
     async fn in_time<T>(
         &self,
         call: impl Future<Output = Result<T, Failure>>,
@@ -299,7 +295,7 @@ impl Direct {
         })
     }
 
-    /// What a call came to. A layout that nodes know already is looked for at once.
+    /// Converts a call's result. A layout change triggers discovery immediately.
     fn outcome<T>(self: &Arc<Self>, answer: Result<T, Failure>) -> Tried<T> {
         match answer {
             Ok(answer) => Tried::Done(answer),
@@ -312,7 +308,7 @@ impl Direct {
         }
     }
 
-    /// The nodes as they were last found. Who is the first to ask waits, but not for longer than it may.
+    /// Returns the latest discovery result. If there is none, waits as long as the policy allows.
     async fn found(self: &Arc<Self>, patience: Patience) -> Option<Arc<Found>> {
         self.look_if_due(patience);
         let (known, looked) = {
@@ -329,19 +325,19 @@ impl Direct {
         };
         let seen = *looks.borrow_and_update();
         if self.state.lock().looking {
-            // Whatever this comes to, what is known then is what counts.
+            // After a timeout, continue with whatever is known.
             let _ = timeout(wait, looks.wait_for(|count| *count > seen)).await;
         }
         self.state.lock().found.clone()
     }
 
-    /// Begins to look for the nodes, whatever time it is.
+    /// Starts a discovery round, ignoring the backoff.
     fn look_again(self: &Arc<Self>) {
         self.state.lock().looked = None;
         self.look_if_due(Patience::Short);
     }
 
-    /// Begins to look for the nodes, if it is time to.
+    /// Starts a discovery round if one is due.
     fn look_if_due(self: &Arc<Self>, patience: Patience) {
         let mut state = self.state.lock();
         let pause = match &state.found {
@@ -362,7 +358,7 @@ impl Direct {
         });
     }
 
-    /// Takes up what was found.
+    /// Stores the result of a discovery round.
     fn learn(&self, looked: Result<(Followed, Option<Found>), String>, former: Option<Arc<Found>>) {
         let mut state = self.state.lock();
         state.looking = false;
@@ -372,7 +368,7 @@ impl Direct {
                 state.followed = followed;
                 state.found = found.map(Arc::new);
             }
-            Err(error) => tracing::debug!(error, "the storage nodes could not be looked for"),
+            Err(error) => tracing::debug!(error, "storage node discovery failed"),
         }
         let is_whole = state.found.as_ref().is_some_and(|found| found.is_whole());
         state.misses = if is_whole && !was_broken { 0 } else { state.misses.saturating_add(1) };
@@ -380,7 +376,7 @@ impl Direct {
         self.looks.send_modify(|count| *count += 1);
     }
 
-    /// Asks the gateway for layout and addresses, and connects. None where no node takes calls of clients.
+    /// Fetches the layout and node addresses from the gateway, and connects. Yields `None` if no node accepts clients.
     async fn look(
         &self,
         mut followed: Followed,
@@ -399,7 +395,7 @@ impl Direct {
         followed.follow(&self.cluster, &records.successors).map_err(|error| text(&error))?;
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.cluster);
         let layout = verify(&records.layout).map_err(|error| text(&error))?;
-        // One that is not good only makes fewer chunks found while the layout changes.
+        // Ignore an invalid previous layout: at worst, fewer chunks are found during a layout change.
         let formers = records.former_layouts.iter().filter_map(|signed| verify(signed).ok());
         let formers = formers.collect();
         let authorities = self.authorities.iter().chain([&followed.descriptor.authority]);
@@ -408,7 +404,7 @@ impl Direct {
         let tls = client_config_without_certificate(&authorities).map_err(|error| text(&error))?;
         let tls = Arc::new(tls);
         let mut silent = BTreeSet::new();
-        // One address for each: a gateway cannot have any number of them tried.
+        // One address per node, so that a gateway cannot make the client dial arbitrarily many.
         let mut open = BTreeMap::new();
         for node in told.nodes.into_iter().take(NODES_MAX) {
             let Ok(id) = node.id.parse::<NodeId>() else { continue };
@@ -441,7 +437,7 @@ impl Direct {
         });
         let reached: Vec<(Node, String)> = join_all(reached).await.into_iter().flatten().collect();
         let addresses = reached.iter().map(|(node, address)| (node.id, address.clone())).collect();
-        tracing::debug!(open = count, reached = reached.len(), "storage nodes within reach");
+        tracing::debug!(open = count, reached = reached.len(), "discovered storage nodes");
         let view = View::new(layout, formers, reached.into_iter().map(|(node, _)| node));
         Ok((followed, Some(Found { view, addresses, silent, open: count })))
     }
@@ -457,17 +453,17 @@ impl<T> Tried<T> {
     }
 }
 
-/// Connects to a node, which has to prove that it is this one. It is said to be at `address`, which leads to `at`.
+/// Connects to a node and verifies its ID. `address` is its advertised address, and `at` the one to dial.
 async fn reach(id: NodeId, address: &str, at: &str, tls: &Arc<ClientConfig>) -> Option<Node> {
     let channels = connections(id, address, at, tls).await;
     let (first, others) = channels
-        .inspect_err(|error| tracing::debug!(node = %id, address, error, "not within reach"))
+        .inspect_err(|error| tracing::debug!(node = %id, address, error, "storage node unreachable"))
         .ok()?;
     let in_flight = Arc::new(Semaphore::new(NODE_IN_FLIGHT_BYTES));
     Some(Node::new(id, Connections::new(first, others), in_flight, true))
 }
 
-/// The first connection, and others that are made when they are needed.
+/// Opens the first connection, and creates the others lazily.
 async fn connections(
     id: NodeId,
     address: &str,
@@ -509,7 +505,7 @@ mod tests {
         NodeId::from_bytes([number; 16])
     }
 
-    /// A layout that gives everything to nodes 1, 2 and 3, of which some were reached.
+    /// A layout that assigns all partitions to nodes 1, 2 and 3, with connections to those in `reached`.
     fn found(reached: &[u8], silent: &[u8]) -> Found {
         let table = (0..3u16 << 10).map(|at| at % 3).collect();
         let nodes = (1..=3).map(node_id).collect();
@@ -543,11 +539,11 @@ mod tests {
         check(&all, true, true, true, "all of them");
         assert!(all.is_whole());
         check(&found(&[1, 2], &[]), false, true, true, "one that only a gateway reaches");
-        check(&found(&[1, 2], &[3]), true, true, true, "one that nobody reaches");
+        check(&found(&[1, 2], &[3]), true, true, true, "one node is down");
         check(&found(&[1], &[2, 3]), false, false, true, "too few for two copies");
         check(&found(&[], &[]), false, false, false, "none");
         all.view.node(node_id(2)).unwrap().note_broken();
-        check(&all, false, true, true, "one whose call broke");
+        check(&all, false, true, true, "one node failed a call");
         assert!(!all.is_whole());
     }
 }

@@ -1,5 +1,4 @@
-//! gRPC to a gateway: calls with a time limit, repeated while their failure may pass, at another gateway where there
-//! are several.
+//! gRPC transport to a gateway, with timeouts, retries of transient failures and failover between gateways.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -34,21 +33,21 @@ use crate::transport::unreached::{self, DISTRUSTED_MIN, TELL_AFTER};
 use crate::transport::{Answer, Credentials, PeersTransport, Transport, is_single_attempt};
 use crate::types::error::ClientError;
 
-/// The most gateway addresses of one transport.
+/// Maximum gateway addresses per transport.
 const SERVERS_MAX: usize = 64;
 
-/// A transport through a gateway, or whichever of several answers.
+/// A transport through one of a list of gateways.
 pub struct GatewayTransport {
     pub(super) servers: Servers,
-    /// Connections for chunks take turns.
+    /// Round-robin counter for the chunk connections.
     next: AtomicUsize,
     repeats: Repeats,
 }
 
 impl GatewayTransport {
-    /// A transport to `server`: `host:port`, or several of them with commas between, of which any one that
-    /// answers is used. A server's certificate must be good for `server_name`, or for its own host where that
-    /// is empty, under one of the authorities (DER). Nothing is connected yet. Needs a tokio runtime.
+    /// Creates a transport to `server`, a comma-separated list of `host:port`. Certificates must be issued by one of
+    /// `authorities` (DER), and be valid for `server_name`, or for the host if that is empty. Connects lazily. Requires
+    /// a tokio runtime.
     pub fn new(
         server: &str,
         server_name: &str,
@@ -67,7 +66,7 @@ impl GatewayTransport {
         Ok(Self { servers, next: AtomicUsize::new(0), repeats: Repeats::default() })
     }
 
-    /// A transport to whoever answers at `server`. Only what is signed by itself may be asked for there.
+    /// Creates a transport that accepts any server certificate. Use it only to fetch data that is itself signed.
     pub(crate) fn to_anybody(server: &str) -> Result<Self, ClientError> {
         let refused = |why: String| ClientError::Connect { server: server.to_owned(), why };
         let tls = client_config_for_anybody().map_err(|error| refused(error.to_string()))?;
@@ -76,12 +75,12 @@ impl GatewayTransport {
         Ok(Self { servers, next: AtomicUsize::new(0), repeats: Repeats::default() })
     }
 
-    /// The gateway that is asked: its address, and what its certificate is good for.
+    /// The current gateway's address and TLS server name.
     pub(super) fn server(&self) -> (&str, &str) {
         self.servers.server(self.servers.current().0)
     }
 
-    /// The address of the gateway that is asked.
+    /// The current gateway's address.
     pub(super) fn address(&self) -> &str {
         self.servers.address(self.servers.current().0)
     }
@@ -93,7 +92,7 @@ impl GatewayTransport {
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
-    /// Sends `message` until it is answered, its failure is final, or time is up.
+    /// Sends `message`, retrying until it succeeds, fails permanently or runs out of time.
     pub(super) async fn call<M: Clone, R, F>(
         &self,
         session: Option<&Credentials>,
@@ -139,7 +138,8 @@ impl GatewayTransport {
         }
     }
 
-    /// The failure of a call; a final one where all servers in a row were found not to be trusted.
+    /// Makes a failure permanent once enough consecutive attempts, at least one per server, have failed certificate
+    /// verification.
     fn final_if_distrusted(
         &self,
         number: usize,
@@ -154,8 +154,8 @@ impl GatewayTransport {
         if attempts < DISTRUSTED_MIN.max(self.servers.count()) { failure } else { distrust }
     }
 
-    /// What the caller is told whose proof is of another time for every gateway: which clock is wrong, as far as the
-    /// cluster can be asked.
+    /// After every gateway has rejected the proof's time, compares with the cluster's log time to report which clock is
+    /// wrong.
     async fn whose_clock(&self, address: &str, refusal: Status) -> Status {
         let cluster =
             tokio::time::timeout(CALL_TIMEOUT, self.get_status(None, pb::GetStatusRequest {}))
@@ -168,7 +168,7 @@ impl GatewayTransport {
     }
 }
 
-/// A request with the proof of the session, if there is one.
+/// Builds a request, with the session's proof header if there is a session.
 pub fn with_proof<M>(session: Option<&Credentials>, message: M) -> Request<M> {
     let mut request = Request::new(message);
     if let Some(session) = session {

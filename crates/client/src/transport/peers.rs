@@ -1,4 +1,4 @@
-//! What a session asks the cluster about people's machines.
+//! RPCs for peer presence, download sources and message notifications.
 
 use std::net::IpAddr;
 
@@ -14,20 +14,20 @@ use crate::transport::repeat::CALL_TIMEOUT;
 use crate::transport::servers::Connections;
 use crate::transport::{Answer, Credentials, Transport};
 
-/// Who comes and goes, as it happens.
+/// A stream of presence changes and message notifications.
 pub type PeerEvents = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
 
-/// The calls about people's machines that take the proof of a session.
+/// The peer RPCs, authenticated by a session proof.
 pub trait PeersTransport: Transport {
     /// Whether the gateway is on this machine, so that its peers may be too.
     fn is_on_loopback(&self) -> bool;
-    /// The address of the gateway, and what its certificate is good for where that is not its host.
+    /// The gateway's address, and its TLS server name if that differs from the host.
     fn gateway(&self) -> (String, Option<String>) {
         Default::default()
     }
-    /// Has the next calls use new connections.
+    /// Makes subsequent calls use new connections.
     fn reconnect(&self) {}
-    /// Tells who comes and goes.
+    /// Subscribes to presence changes and message notifications.
     fn watch_peers<'a>(
         &'a self,
         session: &'a Credentials,

@@ -1,11 +1,11 @@
-//! Meeting a cluster: the first descriptor is verified and pinned, and from then on the same cluster
-//! must answer.
+//! Cluster pinning (trust on first use). The first descriptor is verified and stored, and later connections must reach
+//! the same cluster.
 //!
 //! ```text
 //! file = borsh { format: u8 = 2, pinned }, one for each server address
 //! ```
 //!
-//! Format 1 had no successors; it is read, and written again as format 2.
+//! Format 1 has no successors. It is read, and rewritten as format 2.
 
 use std::path::PathBuf;
 
@@ -28,54 +28,54 @@ use crate::util::boxed;
 use crate::local::state_dir::StateDir;
 
 const FORMAT: u8 = 2;
-/// How many times in a row a server may have more descriptors to tell of; each time it is 64 of them.
+/// Maximum calls to catch up on descriptors. Each returns up to 64.
 const DESCRIPTOR_CALLS_MAX: usize = 64;
 
-/// Whose certificates a server is accepted with.
+/// The source of trusted CA certificates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Authority {
-    /// The ones that were pinned with the cluster.
+    /// The certificates pinned with the cluster.
     Pinned,
-    /// Those in a PEM file: at first contact, or where something in between ends the TLS connection.
+    /// A PEM file, for first contact or for a proxy that terminates TLS.
     PemFile(PathBuf),
-    /// Those of this cluster, which has to answer.
+    /// The certificates of a known cluster, whose ID the server must match.
     Cluster {
-        /// The cluster.
+        /// The expected cluster ID.
         id: ClusterId,
-        /// Its authorities, DER.
+        /// CA certificates, in DER.
         authorities: Vec<Vec<u8>>,
     },
 }
 
-/// Where a cluster is reached.
+/// The address and trust settings of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint {
-    /// `host:port` of a gateway, or several with commas between: any one that answers is used.
+    /// Comma-separated `host:port` of one or more gateways.
     pub server: String,
-    /// What its certificate must be good for; its own host where this is none.
+    /// The TLS server name. Defaults to each gateway's host.
     pub server_name: Option<String>,
-    /// Which authorities to accept.
+    /// The CA certificates to trust.
     pub authority: Authority,
 }
 
-/// A cluster that was met.
+/// A cluster whose identity is pinned on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Pinned {
-    /// The cluster.
+    /// The cluster ID.
     pub cluster: ClusterId,
-    /// `host:port` of the gateway it was met through, or several with commas between.
+    /// Comma-separated `host:port` of the gateways.
     pub server: String,
-    /// What a gateway's certificate must be good for; its own host where this is empty.
+    /// The TLS server name. If empty, each gateway's host is used.
     pub server_name: String,
-    /// The authorities the gateway's certificate is accepted with, DER.
+    /// Trusted CA certificates, in DER.
     pub authorities: Vec<Vec<u8>>,
     /// The signed first descriptor.
     pub descriptor: SignedDescriptor,
-    /// The descriptors after it, as far as they were seen.
+    /// The later signed descriptors seen so far.
     pub successors: Vec<Vec<u8>>,
 }
 
-/// [`Pinned`] as format 1 had it.
+/// [`Pinned`] in format 1.
 #[derive(BorshDeserialize)]
 struct PinnedV1 {
     cluster: ClusterId,
@@ -86,31 +86,31 @@ struct PinnedV1 {
 }
 
 impl Pinned {
-    /// The latest descriptor that was seen, verified by all before it.
+    /// Verifies the descriptor chain and returns its latest descriptor.
     pub fn descriptor(&self) -> Result<Descriptor, ClientError> {
         Ok(self.followed()?.descriptor)
     }
 
-    /// What the descriptors that were seen say, each verified by the one before.
+    /// Verifies the descriptor chain, each descriptor against its predecessor.
     pub fn followed(&self) -> Result<Followed, ClientError> {
         let mut followed = Followed::new(self.descriptor.verify_first(Some(self.cluster))?.1);
         followed.follow(&self.cluster, &self.successors)?;
         Ok(followed)
     }
 
-    /// A transport to the cluster: through the gateway it was met through, and, for chunks, by this route.
+    /// Creates a transport through the pinned gateways, with `route` for chunks.
     pub fn transport(&self, route: ChunkRoute) -> Result<ClusterTransport, ClientError> {
         let followed = self.followed()?;
         Ok(ClusterTransport::new(self.gateway()?, self, followed, route))
     }
 
-    /// A transport to the gateway the cluster was met through.
+    /// Creates a transport to the pinned gateways.
     pub fn gateway(&self) -> Result<GatewayTransport, ClientError> {
         GatewayTransport::new(&self.server, &self.server_name, &self.authorities)
     }
 
-    /// Meets the cluster behind `endpoint`. The first time it is pinned in `state_dir`, later it must
-    /// be the one that was pinned then.
+    /// Connects to the cluster at `endpoint`. Pins it in `state_dir` on first contact, and otherwise checks it against
+    /// the pin.
     #[boxed]
     pub async fn meet(endpoint: &Endpoint, state_dir: &StateDir) -> Result<Self, ClientError> {
         let path = pin_path(state_dir, &endpoint.server);
@@ -148,7 +148,7 @@ impl Pinned {
             Authority::Cluster { id, .. } => Some(*id),
             Authority::Pinned | Authority::PemFile(_) => known.as_ref().map(|known| known.cluster),
         };
-        // Another cluster may have been there before.
+        // Ignore a pin of a different cluster at this address.
         let known = known.filter(|known| Some(known.cluster) == pinned);
         let mut successors = known.map(|known| known.successors).unwrap_or_default();
         let answer = get_descriptor(&transport, 0).await?;
@@ -157,7 +157,7 @@ impl Pinned {
         let latest = first.follow(&cluster, &successors)?;
         let (latest, more) = later(&transport, &cluster, latest).await?;
         successors.extend(more);
-        // From now on the cluster's own authority is good as well, without the file.
+        // Also trust the cluster's own CA, so that later connections need no PEM file.
         if !authorities.contains(&latest.authority) {
             authorities.push(latest.authority);
         }
@@ -176,7 +176,7 @@ impl Pinned {
     }
 }
 
-/// All clusters that were met from this machine, the latest first.
+/// Lists the clusters pinned on this machine, most recently used first.
 pub fn known_clusters(state_dir: &StateDir) -> Vec<Pinned> {
     let Some(dir) = state_dir.clusters() else { return Vec::new() };
     let mut found: Vec<_> = std::fs::read_dir(dir)
@@ -193,13 +193,13 @@ pub fn known_clusters(state_dir: &StateDir) -> Vec<Pinned> {
     found.into_iter().map(|(_, pinned)| pinned).collect()
 }
 
-/// Whether somebody has logged in to a cluster from this machine before.
+/// Whether a user has logged in to a cluster from this machine before.
 pub fn is_user_of(state_dir: &StateDir, cluster: &ClusterId, name: &UserName) -> bool {
     state_dir.of_user(cluster, name).is_some_and(|dir| dir.is_dir())
 }
 
-/// The authority of a cluster that was never met, as whoever answers at an address says. That it is this cluster is checked;
-/// whether the address is one of its gateways is to be found out with the authority, before anything is said there.
+/// Fetches the CA certificate of a cluster that is not pinned yet from an untrusted address, and verifies it against
+/// the cluster ID. The caller must still authenticate the server with it before sending anything.
 #[boxed]
 pub async fn authority_of(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, ClientError> {
     let transport = GatewayTransport::to_anybody(at)?;
@@ -210,7 +210,7 @@ pub async fn authority_of(cluster: &ClusterId, at: &str) -> Result<Vec<u8>, Clie
     Ok(latest.authority)
 }
 
-/// The latest descriptor a cluster tells of after `known`, and the signed ones that lead to it.
+/// Fetches and verifies the descriptors after `known`. Returns the latest and the signed chain that leads to it.
 pub(crate) async fn later(
     transport: &dyn Transport,
     cluster: &ClusterId,
@@ -242,7 +242,7 @@ fn pin_path(state_dir: &StateDir, server: &str) -> Option<PathBuf> {
     Some(state_dir.clusters()?.join(name))
 }
 
-/// A pin that cannot be read must not be taken for no pin: that would pin whoever answers now.
+/// Parses a pin. A corrupt pin is an error: treating it as absent would pin whichever server responds.
 fn parse(path: &std::path::Path, bytes: &[u8]) -> Result<Pinned, ClientError> {
     if let Ok((1, old)) = decode::<(u8, PinnedV1)>("pinned cluster", bytes) {
         let PinnedV1 { cluster, server, server_name, authorities, descriptor } = old;
@@ -269,7 +269,7 @@ mod tests {
     fn a_pin_of_format_1_is_still_the_same_cluster() {
         let descriptor = SignedDescriptor { bytes: vec![1, 2, 3], signatures: Vec::new() };
         let cluster = ClusterId::from_bytes([7; 32]);
-        // As format 1 wrote it: everything but the successors.
+        // Format 1 has all fields except the successors.
         let fields = (cluster, "a:1".to_owned(), "a".to_owned(), vec![vec![9u8]]);
         let bytes = [encode(&1u8), encode(&fields), encode(&descriptor)].concat();
         let pinned = parse(std::path::Path::new("pin"), &bytes).unwrap();

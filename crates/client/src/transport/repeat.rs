@@ -1,5 +1,4 @@
-//! Repeating a call whose failure may pass. A leader or a storage node that dies is replaced within half
-//! a minute, so it does not show.
+//! Retries transient RPC failures with backoff. The retry period covers the failover of a leader or storage node.
 
 use std::time::Duration;
 
@@ -12,23 +11,23 @@ use tonic::Status;
 
 use crate::types::error::is_snapshot_gone;
 
-/// How long one attempt of a small call may take. A server that died without a word costs this much.
+/// Timeout of one attempt of a small call. This is the delay caused by a server that stops responding.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long one attempt of a call with megabytes in it may take.
+/// Timeout of one attempt of a chunk transfer.
 pub(crate) const CHUNK_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a call is repeated in all. A new leader is found within a few seconds.
+/// Total retry period of a call. A leader election takes a few seconds.
 const RETRY_FOR: Duration = Duration::from_secs(30);
 /// An attempt that outlasts its timeout by this much was making progress on a slow link.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 /// How often such an attempt may restart [`RETRY_FOR`].
 const RESTARTS_MAX: u32 = 3;
-/// The waits between attempts; the number of attempts is bounded by [`RETRY_FOR`] much earlier.
+/// Backoff between attempts. [`RETRY_FOR`] ends the retries long before the attempt limit.
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(100), max: Duration::from_secs(2), attempts: 256 };
-/// The same while the metadata group changes its leader, which takes a second or so: longer waits would only come on
-/// top of that, and those who are asked have nothing else to do.
+/// Shorter backoff during a leader election, which takes about a second. Longer waits would only add latency, and the
+/// members are idle.
 const ELECTION: Backoff = Backoff { max: Duration::from_millis(250), ..BACKOFF };
-/// The reasons that tell of it.
+/// Reason codes that indicate a leader election.
 const OF_ELECTIONS: [Reason; 3] = [Reason::NotLeader, Reason::NoQuorum, Reason::Stopping];
 
 pub(super) fn timed_out() -> Status {
@@ -42,7 +41,7 @@ fn backoff(status: &Status) -> &'static Backoff {
     }
 }
 
-/// Repeats the calls of one transport.
+/// The retry policy of one transport.
 pub struct Repeats(Mutex<Jitter>);
 
 impl Default for Repeats {
@@ -52,7 +51,7 @@ impl Default for Repeats {
 }
 
 impl Repeats {
-    /// Makes a small call until it is answered, its failure is final, or time is up.
+    /// Retries a small call until it succeeds, fails permanently or runs out of time.
     pub async fn call<R, F>(&self, send: impl Fn() -> F) -> Result<R, Status>
     where
         F: Future<Output = Result<R, Status>>,
@@ -60,7 +59,7 @@ impl Repeats {
         self.within(CALL_TIMEOUT, send).await
     }
 
-    /// As [`Self::call`], for calls with megabytes in them.
+    /// Like [`Self::call`], with the longer timeout of chunk transfers.
     pub async fn call_with_chunks<R, F>(&self, send: impl Fn() -> F) -> Result<R, Status>
     where
         F: Future<Output = Result<R, Status>>,
@@ -82,9 +81,9 @@ impl Repeats {
         self.among(timeout, attempt, |_| false).await
     }
 
-    /// As [`Self::within`], where there are several to ask. `asks_another` hears of each failure, and says whether
-    /// `send` has switched to another server, which may accept what the first rejected. `send` bounds each attempt
-    /// itself, and exceeds `timeout` only while it makes progress.
+    /// Like [`Self::within`], with failover. `fail_over` receives each failure, and returns whether to retry at once
+    /// because `send` has switched to a server that may accept the call. `send` applies its own timeout, and exceeds
+    /// `timeout` only while it makes progress.
     pub(crate) async fn among<R, F>(
         &self,
         timeout: Duration,
@@ -121,7 +120,7 @@ impl Repeats {
             if started.elapsed() + delay > RETRY_FOR {
                 return Err(answer);
             }
-            tracing::debug!(code = ?answer.code(), attempt, "a call is repeated");
+            tracing::debug!(code = ?answer.code(), attempt, "retrying the call");
             tokio::time::sleep(delay).await;
             attempt += 1;
         }
@@ -134,7 +133,8 @@ mod tests {
 
     use super::*;
 
-    /// The number of attempts made by a call whose attempts time out after these seconds, and whether it then succeeds.
+    /// Runs a call whose attempts time out after the given seconds. Returns the number of attempts and whether it
+    /// succeeded.
     async fn attempts(seconds: &[u64]) -> (usize, bool) {
         let made = Cell::new(0);
         let send = || async {

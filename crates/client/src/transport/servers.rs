@@ -1,8 +1,8 @@
-//! Several gateways, of which any one will do. The one that answered last is asked again; one that does not answer, or
-//! has a wrong clock, is left for the next.
+//! Gateway selection and failover. Calls stay with the last gateway that responded, and move to the next if it is
+//! unreachable or its clock is wrong.
 //!
-//! A call that times out may have met a slow link instead of a dead gateway. So for a while, calls use new connections that wait
-//! for as long as bytes move. A dead gateway fails their handshake.
+//! A timeout may mean a slow link rather than a dead gateway. So for a while afterwards, calls use separate connections
+//! that time out only when no bytes move. A dead gateway fails their handshake.
 
 use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
@@ -21,9 +21,9 @@ use tonic::{Code, Status};
 
 use crate::transport::repeat::timed_out;
 
-/// Connections for chunks: encryption of one connection is the work of one core.
+/// Connections for chunk traffic. TLS on one connection is limited to one core.
 const CHUNK_CONNECTIONS: usize = 2;
-/// How many connections are tried, at least, before a clock is blamed: behind one address may stand several gateways.
+/// Minimum connections to try before reporting clock skew, as one address may lead to several gateways.
 const CLOCKS_ASKED_MIN: usize = 4;
 const MINUTE_MS: u64 = 60_000;
 /// A call that takes this long is close to the timeouts of ordinary connections.
@@ -36,7 +36,7 @@ const SLOW_CONNECT_TIMEOUT: Duration = Duration::from_secs(6);
 /// The gateways of one transport.
 pub(super) struct Servers {
     servers: Vec<Server>,
-    /// The one that is asked.
+    /// Index of the current gateway.
     at: AtomicUsize,
     tls: Arc<ClientConfig>,
     /// When a call was last seen to be slow.
@@ -45,7 +45,7 @@ pub(super) struct Servers {
 
 struct Server {
     address: String,
-    /// What its certificate has to be good for.
+    /// The TLS server name.
     name: String,
     /// The ordinary connections, and those for a slow link. Each is made when it is first used.
     connections: RwLock<[Connections; 2]>,
@@ -55,10 +55,10 @@ struct Server {
 #[derive(Clone)]
 pub(super) struct Connections {
     pub(super) directory: Channel,
-    /// For calls that do not end, and so need pings even on a slow link.
+    /// For streaming calls, which need keep-alive pings even on a slow link.
     pub(super) streams: Channel,
     pub(super) chunks: [Channel; CHUNK_CONNECTIONS],
-    /// On a slow link, their traffic.
+    /// Tracks traffic on the slow-link connections.
     pub(super) progress: Option<Progress>,
 }
 
@@ -94,7 +94,7 @@ impl Server {
 }
 
 impl Servers {
-    /// `addresses` has `host:port`s with commas between. Nothing is connected yet.
+    /// Parses a comma-separated list of `host:port`. Connects lazily.
     pub(super) fn new(
         addresses: &str,
         server_name: &str,
@@ -106,13 +106,13 @@ impl Servers {
             Ok(Server { address: address.to_owned(), name: name.to_owned(), connections })
         };
         let servers: Vec<Server> = addresses.split(',').map(server).collect::<Result<_, _>>()?;
-        // So that many clients with one list do not all use its first server.
+        // Start at a random server to spread the load of clients that share a list.
         let first = RandomState::new().hash_one(0) % servers.len() as u64;
         let at = AtomicUsize::new(usize::try_from(first).unwrap_or(0));
         Ok(Self { servers, at, tls, slow_call: Mutex::default() })
     }
 
-    /// The server to ask, by its number, and the connections to it.
+    /// Returns the current server's index and connections.
     pub(super) fn current(&self) -> (usize, Connections) {
         let at = self.at.load(Ordering::Relaxed);
         let connections = self.servers[at].connections.read();
@@ -125,7 +125,7 @@ impl Servers {
         ended.is_some_and(|ended| ended.elapsed() < SLOW_FOR)
     }
 
-    /// Awaits one attempt on `connections` for `patience`, and on a slow link for as long as it progresses.
+    /// Awaits one attempt for at most `limit`, or on a slow link for as long as it makes progress.
     pub(super) async fn attempt<R>(
         &self,
         connections: &Connections,
@@ -136,7 +136,7 @@ impl Servers {
         let Some(progress) = &connections.progress else {
             let start = Instant::now();
             let answer = timeout(patience, call).await.unwrap_or_else(|_| Err(timed_out()));
-            // A failure with a reason is the gateway's own, and says nothing about the link.
+            // A failure with a reason code came from the gateway, and says nothing about the link.
             if start.elapsed() > SLOW_CALL
                 && answer.as_ref().is_err_and(|it| reason_of(it).is_none())
             {
@@ -158,33 +158,31 @@ impl Servers {
         }
     }
 
-    /// The address of a server, and what its certificate is good for.
+    /// A server's address and TLS server name.
     pub(super) fn server(&self, number: usize) -> (&str, &str) {
         let Server { address, name, .. } = &self.servers[number];
         (address, name)
     }
 
-    /// The address of a server.
     pub(super) fn address(&self, number: usize) -> &str {
         &self.servers[number].address
     }
 
-    /// How many there are.
     pub(super) fn count(&self) -> usize {
         self.servers.len()
     }
 
-    /// How many times a server may find that a proof is of another time until that is believed.
+    /// How many clock skew rejections a call receives before it gives up.
     pub(super) fn clocks_asked(&self) -> usize {
         self.servers.len().max(CLOCKS_ASKED_MIN)
     }
 
-    /// Has the next calls use new connections. Calls that are under way keep theirs.
+    /// Makes subsequent calls use new connections. Calls in flight keep theirs.
     pub(super) fn reconnect(&self) {
         self.servers.iter().for_each(|server| server.reconnect(&self.tls));
     }
 
-    /// Takes the next server after one that failed, if another one may do better.
+    /// Records a failure, and fails over if another server may succeed.
     pub(super) fn failed(&self, number: usize, failure: &Status) {
         let is_of_time = is_of_another_time(failure);
         if is_of_time {
@@ -196,7 +194,7 @@ impl Servers {
         }
     }
 
-    /// Takes the next server after this one.
+    /// Switches from server `number` to the next.
     pub(super) fn leave(&self, number: usize) {
         let next = (number + 1) % self.servers.len();
         // If another call has already failed over, its choice stays.
@@ -204,18 +202,18 @@ impl Servers {
     }
 }
 
-/// Whether a server found that a proof is of another time: its clock and this machine's differ.
+/// Whether a server rejected a session proof because of clock skew.
 pub(super) fn is_of_another_time(refusal: &Status) -> bool {
     known_reason(refusal) == Some(Reason::SessionProofExpired)
 }
 
-/// What a server's clock said when it refused a proof, in milliseconds since the Unix epoch.
+/// The server's time in a clock skew rejection, in Unix milliseconds.
 pub(super) fn server_time(refusal: &Status) -> Option<u64> {
     reason_of(refusal)?.metadata.get(SERVER_TIME)?.parse().ok()
 }
 
-/// What a refused caller is told where it is the server's clock that is wrong: the one that is farther from the
-/// cluster's than the caller's own. All in milliseconds since the Unix epoch.
+/// Returns an error that blames the gateway's clock, if it is further from the cluster's time than this machine's. All
+/// times are in Unix milliseconds.
 pub(super) fn wrong_clock(address: &str, server: u64, own: u64, cluster: u64) -> Option<Status> {
     let off = server.abs_diff(cluster);
     if cluster == 0 || off <= own.abs_diff(cluster) {
@@ -244,7 +242,7 @@ mod tests {
         status(Code::Unauthenticated, Reason::SessionProofExpired, "of another time", &[])
     }
 
-    /// Goal: another gateway is asked where that may help, and nowhere else. Method: each kind of failure.
+    /// Only failures that another gateway might not have cause a failover.
     #[tokio::test]
     async fn a_server_that_fails_is_left_for_the_next() {
         let tls = Arc::new(client_config_without_certificate(&[]).unwrap());
@@ -254,14 +252,14 @@ mod tests {
         servers.failed(first, &not_found);
         assert_eq!(servers.current().0, first);
         servers.failed(first, &Status::unavailable("nobody there"));
-        // Others that met the same failure do not leave the next one, too.
+        // A second call with the same failure must not skip the next server too.
         servers.failed(first, &Status::unavailable("nobody there"));
         assert_eq!(servers.current().0, (first + 1) % 3);
         servers.failed((first + 1) % 3, &refusal());
         assert_eq!(servers.current().0, (first + 2) % 3);
     }
 
-    /// Goal: whoever reads the message sets the right clock. Method: each of the two is an hour off, either way.
+    /// The error must blame the clock that is an hour off, in either direction.
     #[test]
     fn the_clock_that_is_wrong_is_named() {
         for (server, direction) in [(NOON_MS + HOUR_MS, "ahead of"), (NOON_MS - HOUR_MS, "behind")]
@@ -270,12 +268,12 @@ mod tests {
             let expected = format!("the gateway at a:1 is 60 minutes {direction} the cluster's");
             assert!(told.message().contains(&expected), "{told:?}");
             assert!(is_retryable(&told));
-            // The same clocks the other way round: it is this machine's.
+            // With the clocks swapped, this machine's is the wrong one.
             assert!(wrong_clock("a:1", NOON_MS + 900, server, NOON_MS).is_none());
         }
         assert!(
             wrong_clock("a:1", NOON_MS + HOUR_MS, NOON_MS, 0).is_none(),
-            "nobody told the time"
+            "the cluster's time is unknown"
         );
     }
 }

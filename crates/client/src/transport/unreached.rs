@@ -1,4 +1,4 @@
-//! Why no gateway answers, in words for whoever has to mend it; and that somebody is waiting for one.
+//! User-facing diagnostics for unreachable or untrusted gateways, and notices while a call is waiting.
 
 use std::error::Error;
 use std::sync::OnceLock;
@@ -11,23 +11,23 @@ use tonic::{Code, Status};
 
 use crate::types::error::SERVER;
 
-/// So many attempts find that a server is not trusted before that is believed: it may be getting another certificate.
+/// Minimum failed certificate checks before giving up, as the server may be renewing its certificate.
 pub(super) const DISTRUSTED_MIN: usize = 4;
-/// Whoever waits is told why after so long, and again each time it has passed.
+/// Interval between waiting notices.
 const TELL_EVERY: Duration = Duration::from_secs(10);
-/// The first time it is told sooner: nobody likes to look at nothing.
+/// Delay before the first waiting notice.
 pub(super) const TELL_AFTER: Duration = Duration::from_secs(2);
 
 type Listener = Box<dyn Fn(&str) + Send + Sync>;
 static LISTENER: OnceLock<Listener> = OnceLock::new();
 static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
 
-/// Has `listener` told what this process waits for, whenever that takes long. The first one stays.
+/// Registers a listener for notices about long waits. Only the first registration takes effect.
 pub fn when_waiting(listener: impl Fn(&str) + Send + Sync + 'static) {
     let _ = LISTENER.set(Box::new(listener));
 }
 
-/// Tells whoever waits, unless that was done just now.
+/// Sends a waiting notice to the listener, subject to the rate limit.
 pub(super) fn tell(address: &str, failure: &Status) {
     let Some(listener) = LISTENER.get() else { return };
     let mut told = TOLD.lock();
@@ -38,7 +38,7 @@ pub(super) fn tell(address: &str, failure: &Status) {
     listener(&format!("waiting for {address}: {}", cause_of(failure)));
 }
 
-/// Why the server is not trusted, if that is why the call failed.
+/// Returns a permanent error with advice if the call failed certificate verification.
 pub(super) fn distrusted(address: &str, failure: &Status) -> Option<Status> {
     let why = distrust(failure.source()?)?;
     let text = format!("{why}; {}", way_out(&why));
@@ -50,7 +50,7 @@ pub(super) fn distrusted(address: &str, failure: &Status) -> Option<Status> {
     ))
 }
 
-/// The same failure with the address in it, if nobody answered there.
+/// Adds the server's address to a connection failure or timeout. Other failures are returned unchanged.
 pub(super) fn named(address: &str, failure: Status) -> Status {
     let is_silent = failure.source().is_some()
         || failure.code() == Code::DeadlineExceeded && reason_of(&failure).is_none();
@@ -61,7 +61,7 @@ pub(super) fn named(address: &str, failure: Status) -> Status {
     status(Code::Unavailable, Reason::NoConnection, &cause_of(&failure), &metadata)
 }
 
-/// What to do about a server that is not trusted.
+/// Returns advice for fixing a TLS failure.
 pub fn way_out(why: &ShownError) -> &'static str {
     match why {
         ShownError::Ended => {

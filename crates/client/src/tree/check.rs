@@ -1,7 +1,6 @@
-//! Reading everything below a path back, without writing anything: which files are damaged.
+//! Finds damaged files by reading back everything below a path, without writing anything.
 //!
-//! Chunks come from the storage nodes only. What another person's machine could still give says nothing of what the cluster
-//! keeps.
+//! Chunks are read only from the storage nodes: a copy on a peer says nothing about what the cluster stores.
 
 use std::sync::Arc;
 
@@ -20,12 +19,12 @@ use crate::types::error::ClientError;
 use crate::types::progress::{Progress, TreeReport};
 use crate::util::boxed;
 
-/// Files that are read at a time; the bytes of their chunks are bounded by the session's budget.
+/// Files read concurrently. The session's memory budget bounds their chunk bytes.
 const FILES_IN_FLIGHT: usize = 32;
-/// After so many files in a row for which the cluster did not answer, the others are not tried any more.
+/// The check aborts after this many consecutive files for which the cluster was unavailable.
 const UNANSWERED_MAX: u32 = 64;
 
-/// A directory whose names are still to be looked at.
+/// A directory that is being traversed.
 struct Frame {
     shown: String,
     listing: Listing,
@@ -33,7 +32,7 @@ struct Frame {
     waiting: Vec<(Arc<Directory>, String)>,
 }
 
-/// What became of one file.
+/// The result of reading one file.
 struct Read {
     shown: String,
     kind: Kind,
@@ -50,8 +49,8 @@ struct Check {
 }
 
 impl Session {
-    /// Reads everything at and below a path back from the storage nodes, and writes nothing. What cannot be read is told to
-    /// `progress` and in the report.
+    /// Reads back everything at and below `path` from the storage nodes, without writing anything. Failures go to
+    /// `progress` and into the report.
     #[boxed]
     pub async fn check(
         &self,
@@ -84,7 +83,7 @@ impl Session {
 
 impl Check {
     async fn below(&mut self, path: &RemotePath) -> Result<(), ClientError> {
-        // What moves meanwhile is found where it was.
+        // Read from a snapshot, so that concurrent moves do not affect the walk.
         let still = self.session.snapshot(path).await?;
         let (root, _) = still.tree(path).await?;
         self.session = still;
@@ -129,7 +128,7 @@ impl Check {
         Ok(())
     }
 
-    /// Reads a file beside the others, once there is room for it.
+    /// Waits for a permit, then starts reading a file in the background.
     async fn begin(&mut self, found: Found, shown: String) -> Result<(), ClientError> {
         let room = Arc::clone(&self.files).acquire_owned().await;
         let room = room.map_err(|_| ClientError::Stopped)?;
@@ -149,7 +148,7 @@ impl Check {
         let Read { shown, kind, bytes } = read;
         let bytes = match bytes {
             Ok(bytes) => bytes,
-            // The nodes that have this file may be away, and others not.
+            // The outage may affect only the nodes that hold this file.
             Err(error @ ClientError::Unavailable { .. }) => {
                 self.unanswered += 1;
                 if self.unanswered >= UNANSWERED_MAX {
@@ -187,7 +186,7 @@ impl Frame {
     }
 }
 
-/// Reads the present version of a file from the first byte to the last.
+/// Reads the whole current version of a file, and returns its length.
 async fn read(
     session: &Session,
     found: &Found,

@@ -1,4 +1,5 @@
-//! The one comparison of a local entry with a remote one. What the local disk cannot store is never a difference.
+//! Compares a local entry with a remote one, for all tree operations. Attributes that the local disk cannot store are
+//! ignored.
 
 use coffer_model::object::Kind;
 
@@ -11,7 +12,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::types::stat::Stat;
 
-/// Times this close may be one time that passed through a coarser disk or an archive.
+/// Timestamps this close may be equal ones that were rounded by a file system or an archive.
 const CLOSE_TIMES_NS: u64 = 2_000_000_000;
 
 /// How the target differs from the source.
@@ -19,13 +20,13 @@ const CLOSE_TIMES_NS: u64 = 2_000_000_000;
 pub(super) enum Verdict {
     Same,
     Missing,
-    /// A file on one side and a directory on the other, or the like.
+    /// The entries are of different kinds, such as a file and a directory.
     OtherKind,
     Content(&'static str),
     Attributes(&'static str),
 }
 
-/// The rules for the entries of one disk.
+/// The comparison rules for one local file system.
 #[derive(Clone, Copy)]
 pub(super) struct Comparison {
     disk: DiskProfile,
@@ -50,7 +51,8 @@ impl Comparison {
         self.disk.is_same_time(local.mtime_ns, remote.mtime_ns)
     }
 
-    /// Compares two entries, and reads both if `checksum` asks for it or their times leave doubt. `open` gives the local content.
+    /// Compares two entries. Reads their content if `checksum` is set or their times differ only slightly. `open` opens
+    /// the local file.
     pub(super) async fn compare(
         self,
         session: &Session,
@@ -86,7 +88,7 @@ impl Comparison {
             (true, false) => Verdict::Attributes("time"),
         };
         match (local.kind, same_content) {
-            // The mode of a link means nothing, and not every system keeps its time.
+            // A symlink's mode is meaningless, and not every system stores its time.
             (Kind::Symlink, _) if local.target == remote.target => Verdict::Same,
             (Kind::Symlink, _) => Verdict::Content("target"),
             (Kind::Directory, _) => attributes,

@@ -1,5 +1,5 @@
-//! The steps that change a local tree in a download. Finished files gather in batches, which are made durable together while the
-//! next files are transferred. A directory gets its mode and time when everything in it is done, so a read-only one can be filled.
+//! The local write steps of a tree download. Finished files are made durable in batches (group commit) while the next
+//! files are transferred. A directory gets its mode and time after its content, so that a read-only one can be filled.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -25,7 +25,7 @@ use crate::tree::in_flight::{InFlight, Permit};
 use crate::types::error::ClientError;
 use crate::types::progress::Progress;
 
-/// The pause between batches for each file that may be open: 0.1 s at most, and too short to use up those files.
+/// Pause between batches, per allowed open file. The total is at most 0.1 s, too short to exhaust the open file budget.
 const PAUSE_PER_OPEN_FILE: Duration = Duration::from_micros(25);
 /// The first entries are published without a pause, so that a small download does not wait.
 const UNPAUSED_MAX: usize = 64;
@@ -42,7 +42,7 @@ pub(super) struct Filling {
 }
 
 impl Filling {
-    /// Blocks.
+    /// Prepares a directory for writing. Performs blocking I/O.
     pub(super) fn begin(
         dir: LocalDir,
         attributes: Option<(u32, i64)>,
@@ -94,7 +94,7 @@ impl Filling {
 
 type Waiting = (Arrival, oneshot::Sender<Result<(), ClientError>>);
 
-/// What the downloads of one tree share.
+/// State shared by the downloads of one tree.
 pub(super) struct Fetcher {
     session: Session,
     progress: Arc<dyn Progress>,

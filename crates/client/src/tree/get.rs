@@ -1,8 +1,8 @@
-//! Downloads a directory with everything in it. A page of a listing brings the slots of small files along, so such a file costs
-//! one call for its chunks.
+//! Recursive download. Listing pages include the slots of small files, so each such file needs only one call for its
+//! chunks.
 //!
-//! Nothing a server says decides where a byte goes: names are validated, every file is made in a
-//! directory that is held open, and no symbolic link is followed (`local`).
+//! A server cannot influence where data is written: names are validated, every file is created relative to an open
+//! directory handle, and symlinks are never followed (see `local`).
 
 use std::path::Path;
 use std::sync::Arc;
@@ -28,9 +28,9 @@ use crate::util::boxed;
 
 /// Downloads in flight.
 const FILES_IN_FLIGHT: usize = 64;
-/// Names asked for at a time.
+/// Entries per listing page.
 pub(crate) const PAGE: u32 = 256;
-/// Directories of one directory that wait for their turn; beyond them the listing itself waits.
+/// Maximum queued subdirectories per directory. Listing pauses at this limit.
 pub(crate) const WAITING_MAX: usize = 4096;
 /// Permission bits of a directory without attributes.
 const DIRECTORY_MODE: u32 = 0o755;
@@ -48,9 +48,9 @@ struct Frame {
 type Downloaded = (String, Kind, Result<u64, ClientError>);
 
 impl Session {
-    /// Gets a remote directory with everything in it into a local one, which is made where it is
-    /// missing. Modes, times and symbolic links are kept. What cannot be fetched is reported, and the
-    /// rest goes on. Where the local file system takes two names for one, the first that comes has it.
+    /// Downloads a remote directory tree into a local directory, which is created if missing. Preserves modes, times
+    /// and symlinks. Failed entries are reported, and the download continues. If two names collide on the local file
+    /// system, the first wins.
     #[boxed]
     pub async fn get_tree(
         &self,
@@ -64,7 +64,7 @@ impl Session {
                 what: "downloading a version of a directory".to_owned(),
             });
         }
-        // What moves meanwhile is found where it was.
+        // Read from a snapshot, so that concurrent moves do not affect the walk.
         let still = self.snapshot(remote).await?;
         let (root, attributes) = still.tree(remote).await?;
         let path = local.to_owned();
@@ -90,7 +90,7 @@ impl Session {
         Ok(walk.report)
     }
 
-    /// A directory, and the mode and time it has.
+    /// Resolves the root of a tree. Returns the directory with its mode and mtime, if it has them.
     pub(crate) async fn tree(
         &self,
         path: &RemotePath,
@@ -247,7 +247,7 @@ impl Walk {
         Frame::begin(directory, shown.to_owned(), into).await
     }
 
-    /// Counts what is done. A failure that every other entry would meet as well ends the walk.
+    /// Collects finished tasks. Returns an error if one has failed fatally.
     fn reap(&mut self) -> Result<(), ClientError> {
         while let Some(done) = self.tasks.try_join_next() {
             self.count(done.map_err(|_| ClientError::Stopped)?);

@@ -1,4 +1,4 @@
-//! Bounds the files that a command on a tree has in flight. The session's budget bounds the bytes of their chunks.
+//! Limits the concurrent files of a tree operation. The session's memory budget bounds their chunk bytes.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::types::error::ClientError;
 
-/// Transfers of files with more than one slot.
+/// Maximum concurrent transfers of files with more than one slot.
 const LARGE_IN_FLIGHT: usize = 8;
 const LARGE_BYTES_MIN: u64 = 1 << 20;
 /// Files that are being transferred or wait for a flush: about a second of small downloads.
@@ -21,7 +21,7 @@ pub(super) struct InFlight {
     pub(super) open_max: usize,
 }
 
-/// Allows one file to be open, and at first to be transferred.
+/// Permits for one open file and, until it ends, for its transfer.
 pub(super) struct Permit {
     _open: OwnedSemaphorePermit,
     transfer: Vec<OwnedSemaphorePermit>,

@@ -26,17 +26,17 @@ use crate::types::progress::{Note, Progress, TreeReport};
 use crate::types::stat::Stat;
 use crate::util::boxed;
 
-/// The names that one query can look up.
+/// Maximum names per lookup query.
 pub(crate) const NAMES_AT_ONCE: usize = 64;
 /// Uploads in flight.
 const FILES_IN_FLIGHT: usize = 256;
 /// With more waiting directories than this, the walk goes depth first, so that memory does not grow with the tree.
 const BREADTH_MAX: usize = 1024;
 
-/// A local directory that waits for its turn.
+/// A local directory queued for upload.
 struct Frame {
     path: PathBuf,
-    /// The path below the top of the tree.
+    /// The path relative to the root of the tree.
     below: String,
     at: RemotePath,
     remote: Remote,
@@ -44,7 +44,7 @@ struct Frame {
 }
 
 enum Remote {
-    /// With whether it is certainly empty.
+    /// The flag is set if the directory is known to be empty.
     Existing(Arc<Directory>, bool),
     New(NewDirectory),
 }
@@ -53,8 +53,8 @@ enum Remote {
 type Uploaded = (String, Kind, Result<u64, ClientError>);
 
 impl Session {
-    /// Puts the content of a local directory into a remote one, which is made where it is missing.
-    /// Modes, times and symbolic links are kept. What cannot be put is reported, and the rest goes on.
+    /// Uploads a local directory tree into a remote directory, which is created if missing. Preserves modes, times and
+    /// symlinks. Failed entries are reported, and the upload continues.
     #[boxed]
     pub async fn put_tree(
         &self,
@@ -104,7 +104,7 @@ impl Session {
     }
 }
 
-/// Opens the top of a local tree, and gives its attributes and disk.
+/// Opens the root of a local tree, and returns it with its attributes and disk profile.
 pub(super) async fn open_root(
     path: &Path,
 ) -> Result<(Arc<LocalDir>, Stat, DiskProfile), ClientError> {
@@ -137,7 +137,7 @@ struct Walk {
 }
 
 impl Walk {
-    /// The oldest directory is the likeliest to exist already.
+    /// Prefers the oldest queued directory, whose remote creation is the most likely to have finished.
     fn next_frame(&mut self) -> Option<Frame> {
         if self.frames.len() > BREADTH_MAX {
             self.frames.pop_back()
@@ -245,7 +245,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Counts what is done. A failure that every other entry would meet as well ends the walk.
+    /// Collects finished tasks. Returns an error if one has failed fatally.
     fn reap(&mut self) -> Result<(), ClientError> {
         self.count_finished()?;
         self.fatal.take().map_or(Ok(()), Err)

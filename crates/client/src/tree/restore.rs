@@ -1,9 +1,9 @@
-//! Restoring a directory to an earlier revision, with everything below it. [`compare`] finds the differences, and [`apply`]
-//! resolves them by ordinary ops, without sending content. Concurrent changes are left alone and reported.
+//! Rolls a directory tree back to an earlier revision. [`compare`] finds the differences, and [`apply`] resolves them
+//! with ordinary ops, without uploading content. Concurrent changes are preserved and reported.
 //!
-//! Missing names are linked first, from the top down; then files get their earlier versions. Extra names are removed last, and
-//! only if everything that they might stand in for is back. An item that gets more readers is the exception: [`prepare`] restores
-//! its inside before it is linked.
+//! Missing entries are linked first, top down; then files get their earlier versions. Extra entries are removed last,
+//! and only if everything that they may have replaced is restored. The exception is an item that gains readers:
+//! [`prepare`] restores its content before it is linked.
 
 mod apply;
 mod compare;
@@ -30,24 +30,23 @@ use crate::util::boxed;
 
 /// Differences in flight; their queries and ops share calls.
 const IN_FLIGHT: usize = 512;
-/// What the temporary name of an item begins with, while it waits for its own.
+/// Prefix of the temporary name of an item that waits to be linked.
 const PARKED: &str = ".coffer-restore-";
 
-/// What became of a directory that was set back; or, where nothing was to be done, what would.
+/// The result of a directory rollback, or of its preview.
 #[derive(Clone, Debug, Default)]
 pub struct SetBack {
-    /// Names that came back.
+    /// Entries that were restored.
     pub added: u64,
-    /// Files and directories that got their former content, mode or time.
+    /// Files and directories whose content, mode or time was reverted.
     pub changed: u64,
-    /// Names that went to the trash.
+    /// Entries that were moved to the trash.
     pub deleted: u64,
-    /// What was changed by somebody else meanwhile, or could not be brought back: path and reason, the first
-    /// [`FAILURES_MAX`].
+    /// Path and error of the first [`FAILURES_MAX`] entries that were modified concurrently or could not be restored.
     pub failures: Vec<(String, ClientError)>,
-    /// How many there were in all.
+    /// Total number of failures.
     pub failed: u64,
-    /// The revision before: setting the directory back to it undoes all of this.
+    /// The revision before the rollback. Rolling back to it undoes the operation.
     pub revision: u64,
     /// The revision afterwards; 0 for a preview. An undo with [`SetBackMode::ApplyPreviewed`] of it keeps later changes.
     pub revision_after: u64,
@@ -57,30 +56,30 @@ pub struct SetBack {
     pub removed: Vec<RemotePath>,
 }
 
-/// What becomes of the differences.
+/// Whether a rollback is previewed or applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SetBackMode {
-    /// They are only told.
+    /// Only report the differences.
     Preview,
-    /// They are put right.
+    /// Apply the rollback.
     Apply,
-    /// Those that a preview has told are put right ([`SetBack::revision`]); what was changed since stays as it is.
+    /// Apply the differences found by a preview at this revision ([`SetBack::revision`]), preserving later changes.
     ApplyPreviewed(u64),
     /// The preview of [`Self::ApplyPreviewed`].
     PreviewUntil(u64),
 }
 
-/// A name that should lead to something else than it does.
+/// An entry that must be linked again, because its name is free or refers to another inode.
 struct Missing {
     path: RemotePath,
-    /// The directory in which it gets its name.
+    /// The directory to link it into.
     parent: InodeId,
-    /// Its entry at the earlier revision, and the directory of that.
+    /// Its entry and parent directory at the earlier revision.
     then: Found,
     was_in: Arc<Directory>,
-    /// The directories that it is in now.
+    /// Its current ancestor directories.
     now_in: Vec<InodeId>,
-    /// What has its name now.
+    /// The entry that currently has its name.
     displaced: Option<Found>,
     /// Who can read `parent` after the rollback.
     around: Arc<Audience>,
@@ -96,7 +95,7 @@ struct Changed {
     now: Found,
 }
 
-/// A name that did not exist, or led to something else.
+/// An entry whose name did not exist at the earlier revision, or referred to another inode.
 struct Extra {
     path: RemotePath,
     found: Found,
@@ -109,18 +108,18 @@ struct Plan {
     missing: Vec<Missing>,
     changed: Vec<Changed>,
     extra: Vec<Extra>,
-    /// The directory itself, and the one that has its path now. Only what is below them is moved.
+    /// The directory to restore, and the one currently at its path. Only items below these are moved.
     roots: Vec<InodeId>,
 }
 
-/// What has been done, and what could not be.
+/// Progress and failures of a rollback.
 struct Tally {
     root: RemotePath,
     progress: Arc<dyn Progress>,
     report: SetBack,
-    /// What could not be moved back, and the directories that it is in. None of these is removed.
+    /// Items that could not be moved back, and their ancestors. None of these is removed.
     kept: HashSet<InodeId>,
-    /// Whether something failed for another reason than a user's own change.
+    /// Whether anything failed for a reason other than a concurrent change.
     is_incomplete: bool,
 }
 
@@ -130,17 +129,17 @@ struct Execution<'a> {
     tally: &'a mut Tally,
     /// The extra names that may be displaced, by path.
     extra: HashMap<String, &'a Found>,
-    /// The items that get their names back.
+    /// The items to be linked again.
     moving: HashSet<InodeId>,
     linked: HashSet<InodeId>,
-    /// The paths that could not be linked. Each failure stands for everything below it.
+    /// Paths that could not be linked. Everything below them is skipped.
     failed: HashSet<String>,
     /// The directories from below which an item may be moved.
     roots: &'a [InodeId],
 }
 
 impl Session {
-    /// Sets a directory back to how it was, with everything below it; or only tells what that would change.
+    /// Rolls a directory tree back to `moment`, or previews the changes.
     #[boxed]
     pub async fn restore_tree(
         &self,

@@ -1,5 +1,5 @@
-//! The steps that change a remote tree in an upload. Each writes into a directory that the walk holds by its inode, so it follows
-//! a rename and fails after a deletion. No step below the top creates a missing parent, which would lack the access list of the original.
+//! The remote write steps of a tree upload. Each addresses its directory by inode, so it follows a rename and fails
+//! after a deletion. No step below the root creates a missing parent, which would lack the original's access list.
 
 use std::fs::File;
 use std::io;
@@ -32,7 +32,7 @@ use crate::types::stat::Stat;
 /// The mode of a new directory from a disk without modes.
 const DIRECTORY_MODE: u32 = 0o755;
 
-/// What the uploads of one tree share.
+/// State shared by the uploads of one tree.
 pub(super) struct Uploader {
     session: Session,
     class: Option<ChunkClass>,
@@ -147,7 +147,8 @@ impl Uploader {
         Ok((self.session.make_directory(located, &at, true, attributes).await?, false))
     }
 
-    /// The attributes of an existing top directory, unless it keeps them, as a home or the root of a share does.
+    /// Returns the attributes of an existing root directory, or `None` for a home or share root, whose attributes are
+    /// left unchanged.
     pub(super) async fn root_stat(&self, at: &RemotePath) -> Result<Option<Stat>, ClientError> {
         match self.session.place(at, attrs_and_head()).await? {
             Place::Name(located) => self.session.metadata.describe(&located.live(at)?).map(Some),

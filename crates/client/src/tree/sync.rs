@@ -1,7 +1,7 @@
-//! Makes one tree like another, in one direction. Each difference is reported, and applied only if that was requested.
+//! One-way sync between a local and a remote tree. Each difference is reported, and applied only if requested.
 //!
-//! Each entry is selected, skipped or failed. A skipped entry stays as it is on both sides. Only a failure holds back the
-//! removals, which come last.
+//! Each entry is selected, skipped or failed. A skipped entry stays unchanged on both sides. Removals come last, and
+//! only a failure prevents them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -28,56 +28,56 @@ mod to_remote;
 
 /// Transfers and removals in flight.
 const FILES_IN_FLIGHT: usize = 64;
-/// How the root of both trees is shown.
+/// The display path of the root of both trees.
 const ROOT: &str = ".";
-/// Of how many directories it is told that they lose most of their names.
+/// Maximum directories reported as losing most of their entries.
 pub(crate) const EMPTIED_MAX: usize = 20;
-/// Files whose content is compared at a time.
+/// Concurrent content comparisons.
 const COMPARED_AT_ONCE: usize = 8;
 
-/// A directory of the target that loses more than half of its names.
+/// A target directory that loses more than half of its entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Emptied {
-    /// Where, below the root of both trees; `.` is the root itself.
+    /// Path relative to the root of both trees, which is `.`.
     pub path: String,
-    /// How many of its names only the target has.
+    /// Entries that exist only in the target.
     pub deleted: u64,
-    /// How many names there were.
+    /// Total entries before the sync.
     pub names: u64,
 }
 
-/// What became of two trees; or, where nothing was to be done, what would.
+/// The result of a sync, or of its preview.
 #[derive(Clone, Debug, Default)]
 pub struct SyncReport {
-    /// Names the target lacked.
+    /// Entries that the target lacked.
     pub added: u64,
-    /// Names that differed.
+    /// Entries that differed.
     pub changed: u64,
-    /// Names that only the target had. A directory counts once, with everything in it.
+    /// Entries that existed only in the target. A directory counts once, including its content.
     pub deleted: u64,
-    /// Names that were the same.
+    /// Entries that were identical.
     pub unchanged: u64,
-    /// Bytes of content.
+    /// Content bytes transferred.
     pub bytes: u64,
-    /// Where the deleted local files are now.
+    /// The trash directory that holds the deleted local files.
     pub trash: Option<PathBuf>,
-    /// The same for further file systems, each of which has its own trash.
+    /// The trash directories of any other file systems in the tree.
     pub further_trashes: Vec<PathBuf>,
-    /// Directories of the target that lose more than half of their names, the first [`EMPTIED_MAX`]. A server that hides names
-    /// would look like this, and so would a disk that is not mounted.
+    /// The first [`EMPTIED_MAX`] target directories that lose more than half of their entries. This may indicate a
+    /// server that hides entries, or a disk that is not mounted.
     pub emptied: Vec<Emptied>,
-    /// What failed: path and reason, the first [`FAILURES_MAX`].
+    /// Path and error of the first [`FAILURES_MAX`] failures.
     pub failures: Vec<(String, ClientError)>,
-    /// How many failed in all.
+    /// Total number of failures.
     pub failed: u64,
-    /// Pipes, sockets and devices, which were passed over.
+    /// Pipes, sockets and devices, which are skipped.
     pub passed_over: u64,
     /// Other entries that were skipped with a note, such as those that are not shared with the user.
     pub skipped: u64,
 }
 
 impl SyncReport {
-    /// Notes that `deleted` of the `names` of a directory are deleted, where that is most of them.
+    /// Records a directory if more than half of its entries are deleted.
     fn note_emptied(&mut self, shown: &str, deleted: usize, names: usize) {
         if deleted > names / 2 && self.emptied.len() < EMPTIED_MAX {
             let path = if shown.is_empty() { ROOT } else { shown }.to_owned();
@@ -87,7 +87,7 @@ impl SyncReport {
     }
 }
 
-/// What has another kind there stays, unless deleting was allowed.
+/// The error for a target entry of another kind, which is replaced only if deletion is enabled.
 fn in_the_way(target: &Stat) -> ClientError {
     let what = match target.kind {
         Kind::Directory => "a directory",
@@ -104,7 +104,7 @@ fn difference(step: Step, path: impl Into<String>, kind: Kind) -> Difference {
 }
 
 impl Session {
-    /// Makes a remote directory like a local one.
+    /// Syncs a local directory to a remote one.
     #[boxed]
     pub async fn sync_to_remote(
         &self,
@@ -117,7 +117,7 @@ impl Session {
         to_remote::run(pass, local, remote).await
     }
 
-    /// Makes a local directory like a remote one.
+    /// Syncs a remote directory to a local one.
     #[boxed]
     pub async fn sync_to_local(
         &self,
@@ -126,7 +126,7 @@ impl Session {
         options: &SyncOptions,
         progress: Arc<dyn Progress>,
     ) -> Result<SyncReport, ClientError> {
-        // What moves meanwhile is found where it was.
+        // Read from a snapshot, so that concurrent moves do not affect the walk.
         let pass = Pass::new(&self.snapshot(remote).await?, options, progress);
         to_local::run(pass, self, remote, local).await
     }
@@ -134,7 +134,7 @@ impl Session {
 
 type Finished = (Difference, Result<(), ClientError>);
 
-/// One comparison of two trees, in either direction.
+/// The state of one sync, in either direction.
 struct Pass {
     session: Session,
     options: SyncOptions,
@@ -144,7 +144,7 @@ struct Pass {
     tasks: JoinSet<Finished>,
     fatal: Option<ClientError>,
     removals: Removals,
-    /// The report after the first walk, if there are more: they must not count the same names again.
+    /// The report of the first walk, if there are several. Later walks must not count the same entries again.
     first_walk: Option<SyncReport>,
 }
 
@@ -182,7 +182,7 @@ impl Pass {
         Ok(())
     }
 
-    /// The same for work that later steps depend on. Returns its result; none in a preview.
+    /// Like [`Self::settle`], but awaits the work because later steps depend on it. Returns `None` in a preview.
     async fn settle_now<T>(
         &mut self,
         difference: Difference,
@@ -194,7 +194,7 @@ impl Pass {
         Ok(done)
     }
 
-    /// Notes an entry that stays as it is.
+    /// Records a skipped entry.
     fn skip(&mut self, path: &str, note: Note) {
         if self.first_walk.is_none() {
             self.progress.noted(path, note);
@@ -215,7 +215,7 @@ impl Pass {
         self.reap().map(|()| outcome)
     }
 
-    /// Counts what is done. A failure that every other name would meet as well ends the walk.
+    /// Collects finished tasks. Returns an error if one has failed fatally.
     fn reap(&mut self) -> Result<(), ClientError> {
         while let Some(done) = self.tasks.try_join_next() {
             self.count(done.map_err(|_| ClientError::Stopped)?);
@@ -256,8 +256,8 @@ impl Pass {
         }
     }
 
-    /// Waits for everything under way. Says whether all has gone well so far; only then is something deleted that may be
-    /// the former place of what was to be moved.
+    /// Waits for all tasks, and returns whether nothing has failed. Only then are removals safe, as an entry may be the
+    /// old location of a moved file.
     async fn all_is_well(&mut self) -> Result<bool, ClientError> {
         while let Some(done) = self.tasks.join_next().await {
             self.count(done.map_err(|_| ClientError::Stopped)?);

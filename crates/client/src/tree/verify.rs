@@ -28,20 +28,20 @@ const PAGE: u32 = 500;
 /// A longer listing continues from a new revision, because the other members retain the old one only briefly.
 const LISTING_AGE_MAX: Duration = Duration::from_secs(15);
 
-/// What has become of an entry since this machine verified it.
+/// How an entry has changed since this machine verified it.
 #[derive(Clone, Debug)]
 pub enum Fate {
     /// A user removed, moved or replaced it.
     Ended(Gone),
-    /// The same, and its history was purged at the signed request of this owner.
+    /// Removed, and its history was purged at the signed request of this owner.
     Purged(Gone, PrincipalId),
-    /// The same, and its history was purged after the retention period.
+    /// Removed, and its history was purged after the retention period.
     Expired(Gone),
     /// A user removed it, but its history is gone early and no purge request was found.
     PurgedEarly(Gone),
     /// The user has lost access, so its content cannot be compared.
     Inaccessible,
-    /// It is gone, and no user signed that.
+    /// It is gone without a signed op that explains it.
     Missing,
     /// It is at an older or a different version.
     RolledBack {
@@ -86,7 +86,7 @@ pub struct VerifyReport {
 struct Folder {
     directory: Arc<Directory>,
     path: RemotePath,
-    /// The names that lead to it, as far as the user can see.
+    /// The entries of its ancestors, as far as the user can see them.
     above: Vec<EntryKey>,
 }
 
@@ -110,7 +110,7 @@ impl Session {
         let mut run = Verification { session, inventory, retention_ms, report, vanished };
         self.metadata.forget_shares();
         let walked = Box::pin(run.path(path)).await;
-        // Whether something is absent needs a confirmation too.
+        // Negative answers need confirmation too.
         let confirmed = connection.confirm(Need::Confirmation).await;
         if let Some(error) = confirmed.clone().err().filter(ClientError::is_verification_failure) {
             return Err(error);
@@ -132,7 +132,7 @@ impl Verification {
                 (Place::Home(root), depth) => {
                     folders.extend(self.descend(root, &start, depth).await?)
                 }
-                // A file that is shared by itself has no directory that the user could list.
+                // The user cannot list the parent of an individually shared file.
                 (Place::Name(_), _) => self.report.entries += 1,
                 (Place::Top | Place::Way(_), _) => {
                     for entry in self.session.list(&start, false).await? {
@@ -273,7 +273,7 @@ impl Verification {
             _ => None,
         };
         self.report.changes.extend(fate.map(|fate| (path.to_string(), fate)));
-        // An unchanged record is renewed daily, so that a later search of the log starts late.
+        // Refresh an unchanged record daily, so that a later log search can start at a recent position.
         let is_current = |known: &Record| {
             (known.leaf, known.version) == (found.hash, version)
                 && known.seen.time_ms.abs_diff(seen.time_ms) < DAY_MS

@@ -1,8 +1,8 @@
-//! Log time as this process knows it: what the latest answer said, plus the time since. It has to be close enough for a
-//! bundle's not-after, and is corrected when it is not.
+//! The client's estimate of log time: the time in the latest response plus the time elapsed since. It sets the expiry
+//! of bundles, and is corrected when one is rejected.
 //!
-//! No time is taken that this machine's clock has not come to yet. A server that got a change signed for next year could
-//! keep it, and hand it in when it does harm.
+//! Times ahead of this machine's clock, beyond the allowed skew, are ignored. Otherwise a server could obtain a bundle
+//! that is valid far in the future, and submit it when it does harm.
 
 use std::time::Instant;
 
@@ -10,16 +10,15 @@ use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::time::LogTime;
 use parking_lot::Mutex;
 
-/// How long a bundle is good for: long enough for every retry, half of what is allowed.
+/// Validity period of a bundle: long enough for all retries, and half of the allowed maximum.
 const NOT_AFTER_MS: u64 = 60 * 1000;
 
-/// The last known log time, and when it was known.
+/// The last known log time, and when it was received.
 #[derive(Default)]
 pub(crate) struct LogClock(Mutex<Option<(LogTime, Instant)>>);
 
 impl LogClock {
-    /// Takes the log time an answer carried, if it can be right. Zero is no time: the answer did not say. Whether it
-    /// was taken.
+    /// Records the log time of a response, and returns whether it was plausible. Zero means that the response had none.
     pub(crate) fn note(&self, ms: u64) -> bool {
         let can_be = (1..=own_ms().saturating_add(CLOCK_SKEW_MS_MAX)).contains(&ms);
         if can_be {
@@ -29,7 +28,7 @@ impl LogClock {
         can_be
     }
 
-    /// Log time now, as far as known; by this machine's clock before the first answer.
+    /// The estimated log time. Falls back to this machine's clock before the first response.
     pub(crate) fn now(&self) -> LogTime {
         match *self.0.lock() {
             Some((time, at)) => time.plus_ms(millis(at.elapsed())),
@@ -37,13 +36,13 @@ impl LogClock {
         }
     }
 
-    /// Until when a bundle that is signed now may be applied.
+    /// The expiry time for a bundle signed now.
     pub(crate) fn not_after(&self) -> LogTime {
         self.now().plus_ms(NOT_AFTER_MS)
     }
 }
 
-/// How this machine's clock differs from a server's, in words that stand before "the cluster's".
+/// Describes the skew from a server's clock, such as "3 minutes ahead of".
 pub(crate) fn differs(server_unix_ms: Option<u64>) -> String {
     let Some(server) = server_unix_ms else { return "far from".to_owned() };
     let own = own_ms();
@@ -51,7 +50,7 @@ pub(crate) fn differs(server_unix_ms: Option<u64>) -> String {
     format!("{} minutes {direction}", own.abs_diff(server).div_ceil(60_000))
 }
 
-/// What this machine's clock says.
+/// This machine's wall clock, in Unix milliseconds.
 pub(crate) fn own_ms() -> u64 {
     coffer_service::clock::now_ms()
 }
@@ -60,7 +59,7 @@ fn millis(duration: std::time::Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// This machine's clock, as files have it.
+/// This machine's wall clock, in Unix nanoseconds, as used for mtimes.
 pub(crate) fn now_ns() -> i64 {
     let now = coffer_service::clock::since_epoch();
     i64::try_from(now.as_nanos()).unwrap_or(i64::MAX)

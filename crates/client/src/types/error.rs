@@ -1,5 +1,5 @@
-//! What can go wrong, in the words of whoever asked. A variant says what to do about it, so a command
-//! line can give each an exit code of its own.
+//! The client's error type. Variants are grouped by how the user should react, so that the command line can map each to
+//! an exit code.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -21,37 +21,37 @@ use crate::types::clock;
 use crate::types::filter::is_spare;
 use crate::types::proxy::explained;
 
-/// How this module begins the detail of [`ClientError::Unavailable`] for a full disk.
+/// Prefix of the detail of [`ClientError::Unavailable`] for a full disk.
 const OUT_OF_SPACE: &str = "the cluster is out of space";
 
-/// Why an operation did not happen, or was stopped.
+/// The error of a client operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum ClientError {
     #[error("{what} does not exist")]
     NotFound {
-        /// What was looked for.
+        /// The missing path or object.
         what: String,
     },
     #[error("the state of an item at that time was purged; `coffer versions` lists what is kept")]
     Purged,
     #[error("the user {name} does not exist")]
     UnknownUser {
-        /// The name.
+        /// The user name.
         name: String,
     },
     #[error("{what} already exists")]
     Exists {
-        /// What is in the way.
+        /// The existing path or object.
         what: String,
     },
     #[error("{what} was modified concurrently; check its current state and try again")]
     Conflict {
-        /// What was changed.
+        /// The modified path or object.
         what: String,
     },
     #[error("permission denied: {what}")]
     Denied {
-        /// What was asked for.
+        /// The path or action that was denied.
         what: String,
     },
     #[error("{what} is not empty; empty it first or remove it recursively")]
@@ -66,29 +66,29 @@ pub enum ClientError {
     },
     #[error("cannot move or remove home directory {what}; move or remove its contents instead")]
     IsAHome {
-        /// Which.
+        /// The home's path.
         what: String,
     },
     #[error("{what} is not a directory")]
     NotADirectory {
-        /// What is no directory.
+        /// The offending path.
         what: String,
     },
     #[error("{what} is not a regular file")]
     NotAFile {
-        /// What is no file.
+        /// The offending path.
         what: String,
     },
     #[error("invalid name {name:?}: {why}")]
     InvalidName {
         /// The name as it was given.
         name: String,
-        /// What is wrong with it.
+        /// The rule that it violates.
         why: NameError,
     },
     #[error("{what}")]
     Invalid {
-        /// What is wrong.
+        /// The complete message.
         what: String,
     },
     #[error("`{field}` {rule}")]
@@ -100,22 +100,22 @@ pub enum ClientError {
     },
     #[error("cannot move {what} to another home directory; copy it and remove the original")]
     CrossHome {
-        /// What was to be moved.
+        /// The source path.
         what: String,
     },
     #[error("cannot move or copy {what} into itself")]
     IntoItself {
-        /// What was to be moved.
+        /// The source path.
         what: String,
     },
     #[error("{what} would exceed the maximum directory depth")]
     TooDeep {
-        /// What was to be made.
+        /// The path to be created.
         what: String,
     },
     #[error("the name {name} is taken; choose another")]
     NameTaken {
-        /// The name.
+        /// The requested user or group name.
         name: String,
     },
     #[error(
@@ -128,14 +128,14 @@ pub enum ClientError {
     WrongRecoveryCode,
     #[error("invalid password: {why}")]
     InvalidPassword {
-        /// What is wrong with it.
+        /// The rule that it violates.
         why: String,
     },
     #[error("session expired or revoked; log in again")]
     SessionExpired,
     #[error("this machine's clock is {differs} the cluster's; correct the clock and try again")]
     Clock {
-        /// How it differs.
+        /// The skew, such as "3 minutes ahead of".
         differs: String,
     },
     #[error("unknown session; log in again")]
@@ -159,7 +159,7 @@ pub enum ClientError {
          if this persists, contact your administrator"
     )]
     Tampered {
-        /// What did not hold.
+        /// The check that failed.
         what: String,
     },
     #[error(
@@ -167,7 +167,7 @@ pub enum ClientError {
          been rolled back; contact your administrator. After a deliberate restore, see `coffer proof dismiss --help`"
     )]
     RolledBack {
-        /// What went backwards.
+        /// The value that is older than before.
         what: String,
     },
     #[error(
@@ -175,26 +175,26 @@ pub enum ClientError {
         evidence.as_ref().map_or(String::new(), |path| format!(". Evidence: {}", shown(path)))
     )]
     Contradicted {
-        /// Who says what.
+        /// A description of the conflicting statements.
         what: String,
-        /// The file that proves it.
+        /// The evidence file.
         evidence: Option<PathBuf>,
         /// Whether they disagree about the log, and not only about an answer from it.
         is_about_log: bool,
     },
     #[error("cluster identity has changed: {why}")]
     WrongCluster {
-        /// What does not fit.
+        /// The mismatch.
         why: String,
     },
     #[error("too few storage nodes stored the data: {what}; nothing was committed, try again")]
     NotDurable {
-        /// What is missing.
+        /// The affected data.
         what: String,
     },
     #[error("data is missing: {what}. If this persists, contact your administrator")]
     DataMissing {
-        /// What is missing.
+        /// The affected data.
         what: String,
     },
     #[error("quota exceeded; ask an administrator to raise it")]
@@ -204,45 +204,45 @@ pub enum ClientError {
     },
     #[error("{}{detail}", if self.is_out_of_space() { "" } else { "cluster unavailable: " })]
     Unavailable {
-        /// What the last attempt met, and what to do.
+        /// The last attempt's error, with advice.
         detail: String,
     },
     #[error("cannot connect to {server}: {why}")]
     Connect {
-        /// The server.
+        /// The server's address.
         server: String,
-        /// What is wrong.
+        /// The cause.
         why: String,
     },
     #[error("cannot {doing} {}: {why}", shown(path))]
     Local {
-        /// What was being done.
+        /// The failed action, as a verb.
         doing: &'static str,
-        /// To which file.
+        /// The local path.
         path: PathBuf,
-        /// What the system said.
+        /// The I/O error.
         why: Arc<io::Error>,
     },
     #[error("cannot store a session in {}: {why}", shown(path))]
     UnsafeSessionFile {
-        /// The place.
+        /// The session file or its directory.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why the location is unsafe.
         why: String,
     },
     #[error("{} changed while it was being read; upload it again", shown(path))]
     SourceChanged {
-        /// The file.
+        /// The local file.
         path: PathBuf,
     },
     #[error("{what}; upgrade Coffer")]
     Newer {
-        /// What was found.
+        /// The data that requires a newer release.
         what: String,
     },
     #[error("{what} is not supported")]
     Unsupported {
-        /// What was asked for.
+        /// The requested feature.
         what: String,
     },
     #[error(transparent)]
@@ -258,25 +258,25 @@ pub enum ClientError {
          {name}`"
     )]
     KeyChanged {
-        /// Whose name.
+        /// The user whose key has changed.
         name: String,
     },
     #[error("the server rejected the request: {detail}")]
     Refused {
-        /// What it said.
+        /// The server's message.
         detail: String,
     },
     #[error("the client stopped before the operation finished")]
     Stopped,
 }
 
-/// The server that a reason names.
+/// The server address in a reason's metadata.
 fn server_of(reason: Option<&ErrorInfo>) -> String {
     let server = reason.and_then(|reason| reason.metadata.get(SERVER));
     server.map_or_else(|| "the gateway".to_owned(), |server| one_line(server).into_owned())
 }
 
-/// What passes by itself.
+/// Appends advice to retry, unless the message already has it.
 fn later(detail: &str) -> String {
     if detail.contains("try again") {
         detail.to_owned()
@@ -285,7 +285,7 @@ fn later(detail: &str) -> String {
     }
 }
 
-/// A local path on one line, for people.
+/// Formats a local path on one line.
 fn shown(path: &Path) -> String {
     one_line(&path.to_string_lossy()).into_owned()
 }
@@ -313,7 +313,7 @@ impl ClientError {
         Self::InvalidName { name: name.into(), why }
     }
 
-    /// The same about the file that was asked for, where it is about the hidden one that becomes it.
+    /// Replaces the path of a temporary download file in an error with the destination `file`.
     pub(crate) fn about(self, file: &Path) -> Self {
         match self {
             Self::Local { doing, path, why } if path.file_name().is_some_and(is_spare) => {
@@ -323,7 +323,7 @@ impl ClientError {
         }
     }
 
-    /// What a refused op means for `subject`.
+    /// Converts the rejection of an op on `subject`.
     pub(crate) fn rejected(rejection: Rejection, subject: &str) -> Self {
         let what = subject.to_owned();
         match rejection {
@@ -354,7 +354,7 @@ impl ClientError {
         }
     }
 
-    /// What a failed call means.
+    /// Converts the status of a failed RPC.
     pub fn of_status(status: &Status) -> Self {
         let detail = explained(one_line(status.message()).into_owned());
         let reason = reason_of(status);
@@ -366,7 +366,7 @@ impl ClientError {
             }
             Some(Reason::Behind) => return Self::RolledBack { what: detail },
             Some(Reason::TooManyAttempts) => return Self::TooManyAttempts,
-            // A question of a kind that the server does not know.
+            // The server does not know this kind of query.
             Some(Reason::Queries) => return Self::OtherRelease,
             Some(Reason::PageTokenInvalid) => return Self::WrongPageToken,
             Some(Reason::Denied) => {
@@ -404,7 +404,7 @@ impl ClientError {
             Code::Unauthenticated => Self::SessionExpired,
             Code::PermissionDenied => Self::Denied { what: detail },
             Code::NotFound => {
-                // The server's words are a sentence of their own.
+                // The server's message is a full sentence: extract its subject.
                 let rest =
                     ["there is no ", "no such "].iter().find_map(|no| detail.strip_prefix(no));
                 let what = rest.map(|rest| format!("a {rest}"));
@@ -433,7 +433,7 @@ impl ClientError {
         )
     }
 
-    /// Whether everything else that is tried now would fail in the same way.
+    /// Whether all further operations would fail in the same way, so that a batch should stop.
     pub fn is_hopeless(&self) -> bool {
         matches!(
             self,
@@ -448,7 +448,7 @@ impl ClientError {
         )
     }
 
-    /// Whether trying the whole operation again may help: nobody was reached, or nodes were missing.
+    /// Whether retrying the whole operation may help, because servers or storage nodes were unavailable.
     pub fn is_temporary(&self) -> bool {
         matches!(
             self,
@@ -464,12 +464,12 @@ pub(crate) fn bundle_rejection(status: &Status) -> Option<BundleRejection> {
     decode("bundle rejection", &bytes).ok()
 }
 
-/// Whether a listing's snapshot is gone, so that it has to begin anew.
+/// Whether a listing's snapshot has expired, so that the listing must restart.
 pub(crate) fn is_snapshot_gone(status: &Status) -> bool {
     known_reason(status) == Some(Reason::SnapshotGone)
 }
 
-/// Whether a call failed over its ticket, so that a fresh one may help.
+/// Whether a call's ticket was rejected, so that a new ticket may help.
 pub(crate) fn is_ticket_refused(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -477,7 +477,7 @@ pub(crate) fn is_ticket_refused(status: &Status) -> bool {
     ) && reason_of(status).is_some_and(|reason| reason.code.starts_with("TICKET_"))
 }
 
-/// Whether it was refused because its time was over.
+/// Whether a call's ticket has expired.
 pub(crate) fn is_ticket_expired(status: &Status) -> bool {
     known_reason(status) == Some(Reason::TicketExpired)
 }
@@ -518,7 +518,7 @@ impl From<CryptoError> for ClientError {
     }
 }
 
-/// The server that a failure is about.
+/// Metadata key for the address of the failing server.
 pub(crate) const SERVER: &str = "server";
 
 #[cfg(test)]
@@ -554,8 +554,7 @@ mod tests {
         assert_eq!(outage.to_string(), "cluster unavailable: no route; try again later");
     }
 
-    /// Goal: a person learns what to do where client and cluster do not go together: by their releases, or by
-    /// their clocks. Method: the refusals as they come from the wire.
+    /// Release mismatches and clock skew produce messages that tell the user what to do.
     #[test]
     fn what_does_not_go_together_is_named() {
         let unknown = ClientError::of_status(&Status::unimplemented(""));

@@ -1,4 +1,4 @@
-//! What of a tree is left out: names that somebody excludes, and other file systems.
+//! Exclusion filters for tree operations: glob patterns and file system boundaries.
 
 use std::ffi::OsStr;
 
@@ -7,32 +7,33 @@ use unicode_normalization::UnicodeNormalization;
 
 use crate::types::error::ClientError;
 
-/// A star does not reach over a slash; two do.
+/// `*` does not match a slash; `**` does.
 const BELOW: MatchOptions = MatchOptions {
     case_sensitive: true,
     require_literal_separator: true,
     require_literal_leading_dot: false,
 };
 
-/// What of a tree is taken.
+/// Selects the entries of a tree that an operation includes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub struct Selection {
-    /// Names, wherever they are.
+    /// Patterns that exclude a name at any depth.
     names: Vec<Pattern>,
-    /// Paths below the top of the tree.
+    /// Patterns that exclude a path relative to the root.
     paths: Vec<Pattern>,
     one_file_system: bool,
 }
 
 impl Selection {
-    /// All of it.
+    /// Selects everything.
     pub const fn all() -> Self {
         Self { names: Vec::new(), paths: Vec::new(), one_file_system: false }
     }
 
-    /// All but what matches a pattern of `*`, `?` and `[…]`, with everything below it. A pattern with a slash in it is of the
-    /// path below the top of the tree, and `**` stands for any directories there; one without is of a name anywhere.
+    /// Excludes entries that match a glob (`*`, `?`, `[…]`), with everything below them. A pattern with a slash matches
+    /// the path relative to the root, where `**` matches any number of directories. Other patterns match a name at any
+    /// depth.
     pub fn without(excluded: &[String], one_file_system: bool) -> Result<Self, ClientError> {
         let mut selection = Self { one_file_system, ..Self::all() };
         for text in excluded {
@@ -70,7 +71,7 @@ impl Selection {
     }
 }
 
-/// A path below the root.
+/// Joins a name to a relative path, which may be empty.
 pub(crate) fn below(above: &str, name: &str) -> String {
     if above.is_empty() { name.to_owned() } else { format!("{above}/{name}") }
 }
@@ -87,7 +88,7 @@ pub(crate) const SPARE_PREFIX: &str = ".coffer-";
 
 pub(crate) const SPARE_SUFFIX: &str = ".part";
 
-/// Whether a name is one of those that unfinished files have here.
+/// Whether a name is that of a temporary download file.
 pub(crate) fn is_spare(name: &OsStr) -> bool {
     name.to_str()
         .and_then(|name| name.strip_prefix(SPARE_PREFIX)?.strip_suffix(SPARE_SUFFIX))
@@ -98,7 +99,7 @@ pub(crate) fn is_spare(name: &OsStr) -> bool {
 mod tests {
     use super::*;
 
-    /// Goal: patterns mean what they mean to `rsync` and `tar`.
+    /// Patterns have the same meaning as in `rsync` and `tar`.
     #[test]
     fn what_is_excluded() {
         let rows: &[(&str, &[&str], &[&str])] = &[

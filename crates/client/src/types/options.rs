@@ -1,34 +1,33 @@
-//! What a caller may choose. Each set of choices starts from
-//! `standard`, which chooses nothing.
+//! Options of client operations. Each type's `standard` constructor returns the defaults.
 
 use coffer_model::chunk::ChunkClass;
 use coffer_model::id::WriteId;
 
 use crate::types::filter::Selection;
 
-/// How a file is put.
+/// Options for uploading a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct PutOptions {
-    /// How many bytes a slot covers; 1 MiB where this is none. Random writers want 64 KiB.
+    /// The slot size. Defaults to 1 MiB; 64 KiB suits random writes.
     pub class: Option<ChunkClass>,
-    /// Permission bits; those of the local file, of the version before, or 0644.
+    /// Permission bits. Defaults to those of the local file or the previous version, or else 0644.
     pub mode: Option<u32>,
-    /// Time of the last change in nanoseconds since the Unix epoch; that of the local file, or now.
+    /// Modification time in Unix nanoseconds. Defaults to that of the local file, or else the current time.
     pub mtime_ns: Option<i64>,
-    /// Put only if this is the current version; 0: only if there is no such file. Without it, a put
-    /// that meets another one becomes the version after it.
+    /// Precondition: the current version number, or 0 for a file that must not exist. Without it, concurrent puts
+    /// become successive versions.
     pub if_version: Option<u64>,
-    /// Put only over the content that this names ([`crate::Stat::etag`]).
+    /// Precondition: the current [`crate::Stat::etag`].
     pub if_etag: Option<String>,
-    /// Extended attributes; those of the local file, or of the version before.
+    /// Extended attributes. Defaults to those of the local file or the previous version.
     pub xattrs: Option<Vec<(Vec<u8>, Vec<u8>)>>,
-    /// The id of an upload that is to be resumed. Uploads of local files remember theirs by themselves.
+    /// The ID of an upload to resume. Uploads of local files record theirs automatically.
     pub write_id: Option<WriteId>,
 }
 
 impl PutOptions {
-    /// No choices.
+    /// The default options.
     pub const fn standard() -> Self {
         Self {
             class: None,
@@ -42,66 +41,66 @@ impl PutOptions {
     }
 }
 
-/// What has to stand under two names for a move to go through.
+/// Etag preconditions of a rename.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct Guards {
-    /// The source is still what this names ([`crate::Stat::etag`]).
+    /// The required [`crate::Stat::etag`] of the source.
     pub source: Option<String>,
-    /// The target is still what this names; an empty one: there is nothing.
+    /// The required etag of the target. An empty string requires that the target does not exist.
     pub target: Option<String>,
 }
 
 impl Guards {
-    /// Whatever stands there.
+    /// No preconditions.
     pub const fn none() -> Self {
         Self { source: None, target: None }
     }
 }
 
-/// How part of a file is written.
+/// Options for writing part of a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct WriteOptions {
     /// Write only if this is the current version.
     pub if_version: Option<u64>,
-    /// Time of the change in nanoseconds since the Unix epoch; now, where this is none.
+    /// Modification time in Unix nanoseconds. Defaults to the current time.
     pub mtime_ns: Option<i64>,
 }
 
 impl WriteOptions {
-    /// No choices.
+    /// The default options.
     pub const fn standard() -> Self {
         Self { if_version: None, mtime_ns: None }
     }
 }
 
-/// How files are fetched.
+/// Options for downloads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct GetOptions {
-    /// The version; the current one where this is none.
+    /// The version to download. Defaults to the current one.
     pub version: Option<u64>,
     /// Whether local files that exist are replaced.
     pub overwrite: bool,
 }
 
 impl GetOptions {
-    /// The current version, and nothing local is replaced.
+    /// Downloads the current version, without overwriting local files.
     pub const fn standard() -> Self {
         Self { version: None, overwrite: false }
     }
 }
 
-/// How a tree is put.
+/// Options for uploading a directory tree.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct PutTreeOptions {
-    /// How many bytes a slot of each file covers.
+    /// The slot size of each file.
     pub class: Option<ChunkClass>,
-    /// Whether a file whose length and time are those of the remote one is left alone.
+    /// Whether to skip files whose length and mtime match the remote file.
     pub skip_unchanged: bool,
-    /// What of it is taken.
+    /// The entries to upload.
     pub selection: Selection,
 }
 
@@ -112,23 +111,23 @@ impl PutTreeOptions {
     }
 }
 
-/// How two trees are made the same.
+/// Options for a one-way sync.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub struct SyncOptions {
-    /// Whether it is done; otherwise it is only told what would be.
+    /// Whether to apply the changes. Otherwise they are only reported.
     pub apply: bool,
-    /// Whether what only the target has is deleted, and what is of another kind there is replaced.
+    /// Whether to delete entries that exist only in the target, and replace those of another kind.
     pub delete: bool,
-    /// Whether content is read and compared where length and time are the same, and left alone where
-    /// only the time differs.
+    /// Whether to compare content instead of relying on length and mtime. A file that differs only in mtime is then not
+    /// transferred.
     pub compare_content: bool,
-    /// What is compared. Nothing else is changed, nor deleted.
+    /// The entries to compare. Others are neither changed nor deleted.
     pub selection: Selection,
 }
 
 impl SyncOptions {
-    /// Nothing is done, only told.
+    /// A dry run without deletions.
     pub const fn standard() -> Self {
         Self { apply: false, delete: false, compare_content: false, selection: Selection::all() }
     }

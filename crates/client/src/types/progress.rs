@@ -1,4 +1,4 @@
-//! What is told while something runs, and what is reported at its end.
+//! Progress callbacks and final reports of transfers.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -6,35 +6,35 @@ use coffer_model::object::Kind;
 
 use crate::types::error::ClientError;
 
-/// Listens to the progress of an operation. Called from several threads; must be quick.
+/// Receives the progress of an operation. Methods are called from several threads, and must return quickly.
 pub trait Progress: Send + Sync {
-    /// More files and symlinks were found that are to be done: the totals grow while a tree is walked.
+    /// More files and symlinks were queued. The totals grow while a tree is walked.
     fn found(&self, files: u64, bytes: u64) {
         let _ = (files, bytes);
     }
-    /// Bytes of content are done: stored, or written.
+    /// Content bytes were uploaded or written locally.
     fn bytes(&self, count: u64) {
         let _ = count;
     }
-    /// A file or symlink is done.
+    /// A file or symlink was completed.
     fn done(&self, path: &str) {
         let _ = path;
     }
-    /// Two trees differ here; it is about to be put right, if that was asked for.
+    /// A difference between two trees was found. It is applied next, unless this is a preview.
     fn differs(&self, difference: &Difference) {
         let _ = difference;
     }
-    /// Something that is no failure, and that whoever needs the copy should know.
+    /// A warning about an entry that is not a failure.
     fn noted(&self, path: &str, note: Note) {
         let _ = (path, note);
     }
-    /// One failed; the rest goes on.
+    /// An entry failed. The operation continues.
     fn failed(&self, path: &str, error: &ClientError) {
         let _ = (path, error);
     }
 }
 
-/// What is noted of a file.
+/// A warning about one entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Note {
     #[error("skipped: pipes, sockets and devices are not supported")]
@@ -51,60 +51,60 @@ pub enum Note {
     NameCollision,
 }
 
-/// Nobody listens.
+/// A [`Progress`] that ignores all events.
 #[derive(Clone, Copy, Debug)]
 pub struct Silent;
 
 impl Progress for Silent {}
 
-/// What was moved over the wire.
+/// Upload statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Transfer {
-    /// Sealed chunk bytes that were sent.
+    /// Encrypted chunk bytes that were sent.
     pub chunk_bytes_sent: u64,
     /// Chunks that were sent.
     pub slots_sent: u64,
     /// Bytes of slot changes that were sent with ops.
     pub slot_change_bytes_sent: u64,
-    /// Chunks that were there already.
+    /// Chunks that were already stored.
     pub chunks_skipped: u64,
     /// Slots that are all zeros, for which nothing is stored.
     pub holes: u64,
 }
 
-/// What a put led to.
+/// The result of an upload.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The version that now exists.
+    /// The new version number.
     pub version: u64,
-    /// Its length.
+    /// The file's length.
     pub length: u64,
-    /// What names this content ([`crate::Stat::etag`]), where it is known.
+    /// The new [`crate::Stat::etag`], if known.
     pub etag: Option<String>,
-    /// What it took.
+    /// Upload statistics.
     pub transfer: Transfer,
 }
 
-/// What became of a tree.
+/// The result of a tree upload, download or check.
 #[derive(Clone, Debug, Default)]
 pub struct TreeReport {
-    /// Files that were put or fetched.
+    /// Files transferred.
     pub files: u64,
-    /// Files that were left alone, because they are the same.
+    /// Files skipped because they were unchanged.
     pub files_unchanged: u64,
-    /// Directories.
+    /// Directories processed.
     pub directories: u64,
-    /// Symbolic links.
+    /// Symlinks transferred.
     pub symlinks: u64,
-    /// Bytes of content.
+    /// Content bytes transferred.
     pub bytes: u64,
-    /// Pipes, sockets and devices, which were passed over.
+    /// Pipes, sockets and devices, which are skipped.
     pub passed_over: u64,
-    /// What it took.
+    /// Upload statistics.
     pub transfer: Transfer,
-    /// What failed: path and reason, the first [`FAILURES_MAX`].
+    /// Path and error of the first [`FAILURES_MAX`] failures.
     pub failures: Vec<(String, ClientError)>,
-    /// How many failed in all.
+    /// Total number of failures.
     pub failed: u64,
 }
 
@@ -120,7 +120,7 @@ impl TreeReport {
     }
 }
 
-/// Counts what is moved, from several tasks at once.
+/// Atomic counters behind [`Transfer`], shared by concurrent tasks.
 #[derive(Default)]
 pub(crate) struct Tally {
     chunk_bytes_sent: AtomicU64,
@@ -159,28 +159,28 @@ impl Tally {
     }
 }
 
-/// What is done about a difference.
+/// The action that resolves a difference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// The target lacks it.
+    /// The entry is missing from the target.
     Add,
-    /// The target has another one; what differs.
+    /// The target's entry differs in the named property.
     Change(&'static str),
-    /// Only the target has it.
+    /// The entry exists only in the target.
     Delete,
 }
 
-/// One name that differs.
+/// An entry that differs between two trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Difference {
-    /// What is to be done.
+    /// The action to take.
     pub step: Step,
-    /// Where, below the root of both trees; `.` is the root itself.
+    /// Path relative to the root of both trees, which is `.`.
     pub path: String,
-    /// What it is.
+    /// File, directory or symlink.
     pub kind: Kind,
-    /// Bytes of content that are to be moved.
+    /// Content bytes to transfer.
     pub bytes: u64,
-    /// Whether what the target has was changed later.
+    /// Whether the target's entry is newer than the source's.
     pub is_newer: bool,
 }

@@ -1,13 +1,13 @@
-//! What a proxy between this machine and a gateway says, in words that lead to its configuration. gRPC tells only that it is
-//! not understood. Nothing but a message depends on the texts here.
+//! Recognises errors caused by a proxy in front of a gateway, which gRPC reports only as protocol errors, and suggests
+//! a fix. Only messages depend on the texts matched here.
 
-/// How a proxy's own answer begins to be read: its first letter is `<`, of a page for people.
+/// How gRPC reports an HTML error page: its first byte, `<` (60), is read as the compression flag.
 const PAGE: &str = "invalid compression flag: 60";
-/// What comes of a server without TLS 1.3.
+/// Error texts caused by a server without TLS 1.3.
 const OLD_TLS: [&str; 2] =
     ["alert: ProtocolVersion", "PeerIncompatible(ServerDoesNotSupportTls12Or13)"];
 
-/// The text of a failed call, with its cause where that is a proxy.
+/// Replaces the message of a failed call with advice if a proxy caused the failure.
 pub(crate) fn explained(detail: String) -> String {
     if OLD_TLS.iter().any(|it| detail.contains(it)) {
         return "the server, or a proxy in front of it, does not support TLS 1.3; see docs/proxies.md".to_owned();

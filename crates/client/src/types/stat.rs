@@ -1,4 +1,4 @@
-//! What is known about a path, a directory entry, a version or an item in the trash.
+//! Metadata of paths, directory entries, versions and items in the trash.
 
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::{FileName, RemotePath};
@@ -7,28 +7,28 @@ use coffer_model::time::LogTime;
 
 use crate::types::directory_id::DirectoryId;
 
-/// What is known about a path.
+/// Metadata of a file, directory or symlink.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Stat {
     /// The inode; none for `/`.
     pub inode: Option<InodeId>,
     /// Identifies a directory that the user can open, for [`crate::Session::within`].
     pub directory: Option<Box<DirectoryId>>,
-    /// What it is.
+    /// File, directory or symlink.
     pub kind: Kind,
     /// Permission bits.
     pub mode: u32,
-    /// When it was last changed, in nanoseconds since the Unix epoch.
+    /// Modification time, in Unix nanoseconds.
     pub mtime_ns: i64,
     /// The length of a file or of a symlink's target; 0 for directories.
     pub length: u64,
     /// The version; 0 for directories.
     pub version: u64,
-    /// How many bytes a slot covers; of files.
+    /// The slot size, for files.
     pub class: Option<coffer_model::chunk::ChunkClass>,
     /// Where a symlink points.
     pub target: Option<Vec<u8>>,
-    /// Names this content, or this directory as a name: it never comes again for another one. None of `/` and of homes.
+    /// Identifies this content or directory, and is never reused. `None` for `/` and for homes.
     pub etag: Option<String>,
     /// Whether it has an access list of its own.
     pub has_access_list: bool,
@@ -36,80 +36,80 @@ pub struct Stat {
     pub is_restricted: bool,
 }
 
-/// One name of a directory.
+/// One entry of a directory listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryInfo {
-    /// The name.
+    /// The entry's name.
     pub name: FileName,
     /// Whether it is a tombstone.
     pub deleted: bool,
-    /// What it points at.
+    /// The metadata of the entry's inode.
     pub stat: Stat,
 }
 
-/// One version of a file that a path has held, or a directory.
+/// One version in the history of a path: a file version or a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct VersionInfo {
-    /// Its number at this path; 0 where it has none, as in an earlier directory of the same path. [`Self::revision`] names
-    /// it all the same.
+    /// The version number at this path, or 0 if it has none, as in an earlier directory of the same path.
+    /// [`Self::revision`] identifies it in either case.
     pub version: u64,
-    /// The first revision at which it was there.
+    /// The first revision at which the path had this version.
     pub revision: u64,
-    /// What it is.
+    /// File, directory or symlink.
     pub kind: Kind,
-    /// How it left the path, if that was the last of it there.
+    /// How the item left the path, if this was its last version there.
     pub gone: Option<Gone>,
-    /// Its length; 0 of directories.
+    /// The length in bytes; 0 for directories.
     pub length: u64,
-    /// When its content was last changed, in nanoseconds since the Unix epoch.
+    /// Modification time, in Unix nanoseconds.
     pub mtime_ns: i64,
-    /// Log time of its commit, as the server says.
+    /// Log time of the commit, as reported by the server.
     pub committed: LogTime,
-    /// Who wrote it.
+    /// The user who wrote it.
     pub author: PrincipalId,
-    /// The version it brought back; none for new content.
+    /// The version that it restores, or `None` for new content.
     pub restored: Option<u64>,
 }
 
-/// The end of the time for which a path held something.
+/// How, when and by whom an item was removed from a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Gone {
-    /// How it left.
+    /// The kind of removal.
     pub how: How,
-    /// Log time, as the server says.
+    /// Log time, as reported by the server.
     pub at: LogTime,
-    /// Who did it.
+    /// The user who removed it.
     pub by: PrincipalId,
 }
 
-/// How something left a path.
+/// The way in which an item left a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum How {
     /// It was removed.
     Removed,
-    /// It was moved, and has its story there.
+    /// It was moved, and its history moved with it.
     Moved,
-    /// Something else got its name.
+    /// Another item took its name.
     Replaced,
     /// A directory above it was removed, moved or replaced.
     WithDirectory,
 }
 
-/// Something that was removed, or gave its name to something else.
+/// An item that was removed or replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrashItem {
-    /// Where it was.
+    /// Its original path.
     pub path: RemotePath,
-    /// What it was.
+    /// Its metadata when it was removed.
     pub stat: Stat,
-    /// How it lost its name.
+    /// The kind of removal.
     pub how: How,
-    /// When, in log time, as the server says.
+    /// Log time of the removal, as reported by the server.
     pub deleted: LogTime,
-    /// Who did it.
+    /// The user who removed it.
     pub by: PrincipalId,
-    /// Until when it is kept at least, by what the administrators have ordered so far.
+    /// The earliest time at which it expires, under the current retention settings.
     pub kept_until: LogTime,
-    /// The last revision at which it was there; names it for `restore`.
+    /// The last revision at which it existed. Identifies it for `restore`.
     pub revision: u64,
 }

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use crate::types::error::ClientError;
 
-/// A lasting condition is reported this often.
+/// Minimum interval between repeats of the same warning.
 const REPEAT_AFTER: Duration = Duration::from_secs(600);
 
 /// A reason to trust answers less than usual.

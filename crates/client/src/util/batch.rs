@@ -1,5 +1,5 @@
-//! Batches that form by themselves: while calls are under way, what arrives meanwhile gathers, and the
-//! next call takes as much of it as fits. A lone item goes at once; under load batches become full.
+//! Adaptive request batching. Items queue while calls are in flight, and the next call takes as many as fit. A lone
+//! item is sent at once; under load, batches fill up.
 //!
 //! One task per batcher owns the queue and the calls. It ends when the last handle is dropped.
 
@@ -15,32 +15,32 @@ use tokio::task::JoinSet;
 use self::window::Window;
 use crate::types::error::ClientError;
 
-/// How many items may wait in the channel; further senders wait themselves.
+/// Queue capacity. Further senders block.
 const QUEUE_MAX: usize = 1024;
 
-/// The bounds of a batch and of the calls.
+/// Limits on batch size and concurrency.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// The most items in one call.
+    /// Maximum items per call.
     pub(crate) items_max: usize,
-    /// The most bytes in one call; a single larger item goes alone.
+    /// Maximum bytes per call. A larger item is sent alone.
     pub(crate) bytes_max: usize,
-    /// With calls under way, a batch below this many bytes waits for more.
+    /// While calls are in flight, a batch smaller than this waits for more items.
     pub(crate) eager_bytes: usize,
-    /// The most calls under way.
+    /// Maximum calls in flight.
     pub(crate) calls_max: usize,
 }
 
-/// What of an item counts for planning.
+/// The properties of an item that determine batching.
 pub(crate) struct Weight {
-    /// Only items of one group go together.
+    /// Only items of the same group share a call.
     pub(crate) group: Bytes,
-    /// What the item weighs.
+    /// The item's size.
     pub(crate) bytes: usize,
 }
 
-/// Which items of a queue the next call takes, by position; none if it is better to wait. Items of one
-/// group keep their order.
+/// Returns the queue positions of the items for the next call, or none if it is better to wait. Items of one group keep
+/// their order.
 pub(crate) fn plan(limits: &Limits, queue: &[&Weight], calls: usize) -> Vec<usize> {
     let Some(first) = queue.first() else { return Vec::new() };
     if calls >= limits.calls_max {
@@ -71,24 +71,23 @@ struct Waiting<I, O> {
     reply: oneshot::Sender<Result<O, ClientError>>,
 }
 
-/// The answer to one item, on its way.
+/// The pending response to one item.
 pub(crate) struct Pending<O>(oneshot::Receiver<Result<O, ClientError>>);
 
 impl<O> Pending<O> {
-    /// Waits for the answer.
     pub(crate) async fn answer(self) -> Result<O, ClientError> {
         self.0.await.unwrap_or(Err(ClientError::Stopped))
     }
 }
 
-/// Gathers items of type `I` into calls that give an `O` for each.
+/// Batches items of type `I` into calls that return an `O` for each.
 pub(crate) struct Batcher<I, O> {
     queue: mpsc::Sender<Waiting<I, O>>,
 }
 
 impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
-    /// Starts a batcher; `call` answers one batch of one group, item by item in order, or fails it as
-    /// a whole.
+    /// Starts a batcher. `call` handles one batch of one group, and returns one result per item in order, or fails the
+    /// whole batch.
     pub(crate) fn start<C, F>(limits: Limits, call: C) -> Self
     where
         C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
@@ -97,7 +96,8 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
         Self::start_with(limits, |_| true, call)
     }
 
-    /// The same where an answer may lack the bytes that its item weighs; `has_bytes` tells.
+    /// Like [`Self::start`], for responses that may lack their payload. Only those for which `has_bytes` holds count
+    /// towards the measured bandwidth.
     pub(crate) fn start_with<C, F>(limits: Limits, has_bytes: fn(&O) -> bool, call: C) -> Self
     where
         C: Fn(Bytes, Vec<I>) -> F + Send + 'static,
@@ -108,7 +108,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
         Self { queue }
     }
 
-    /// Hands in an item. Items handed in one after the other are taken in that order.
+    /// Enqueues an item. Items are batched in the order in which they were enqueued.
     pub(crate) async fn hand_in(&self, weight: Weight, item: I) -> Result<Pending<O>, ClientError> {
         let (reply, answer) = oneshot::channel();
         let waiting = Waiting { weight, item, caller: CapturedCaller::current(), reply };
@@ -116,7 +116,7 @@ impl<I: Send + 'static, O: Send + 'static> Batcher<I, O> {
         Ok(Pending(answer))
     }
 
-    /// Hands in an item and waits for its answer.
+    /// Enqueues an item and waits for its response.
     pub(crate) async fn answer(&self, weight: Weight, item: I) -> Result<O, ClientError> {
         self.hand_in(weight, item).await?.answer().await
     }
@@ -163,7 +163,7 @@ async fn run<I, O, C, F>(
             item = items.recv(), if open && queue.len() < QUEUE_MAX => match item {
                 Some(item) => {
                     queue.push_back(item);
-                    // What has arrived together goes together.
+                    // Drain the channel, so that items that arrived together share a batch.
                     while queue.len() < QUEUE_MAX && let Ok(item) = items.try_recv() {
                         queue.push_back(item);
                     }
@@ -172,13 +172,13 @@ async fn run<I, O, C, F>(
             },
             Some(ended) = calls.join_next(), if !calls.is_empty() => match ended {
                 Ok((call, Ok(true))) => window.answered(&call),
-                // In an outage each call that the window holds back would use up its attempts after the one before.
+                // Fail the queue during an outage. Otherwise each held-back call would exhaust its retries in turn.
                 Ok((call, Err(outage @ ClientError::Unavailable { .. }))) if is_held_back => {
                     window.failed(&call);
                     reply_all(queue.drain(..).map(|waiting| waiting.reply).collect(), Err(outage));
                 }
                 Ok((call, _)) => window.failed(&call),
-                // A call has panicked. All who wait are told that the session has stopped.
+                // A call panicked. Dropping the queue fails all waiters with `Stopped`.
                 Err(_) => return,
             },
         }
@@ -208,7 +208,7 @@ fn reply_all<O>(
     replies: Vec<oneshot::Sender<Result<O, ClientError>>>,
     answers: Result<Vec<Result<O, ClientError>>, ClientError>,
 ) {
-    // Whoever has gone away needs no answer.
+    // Callers may have gone away, so send errors are ignored.
     match answers {
         Ok(answers) => {
             for (reply, answer) in replies.into_iter().zip(answers) {
@@ -239,8 +239,8 @@ mod tests {
         Weight { group: Bytes::from_static(group.as_bytes()), bytes }
     }
 
-    /// Sends 24 MiB over a line that takes so long for each one, after a round trip of a second; a call fails after 20 seconds.
-    /// Gives how many arrived, and the seconds for all.
+    /// Sends 24 MiB over a simulated link with a 1 s round trip and a 20 s call timeout. Returns the MiB delivered and
+    /// the seconds elapsed.
     async fn over_a_line(per_mib: Duration) -> (usize, u64) {
         let limits = Limits { items_max: 4, bytes_max: 4 << 20, eager_bytes: 0, calls_max: 16 };
         let line = Arc::new(tokio::sync::Mutex::new(()));
@@ -262,7 +262,7 @@ mod tests {
         (answers.iter().flatten().count(), began.elapsed().as_secs())
     }
 
-    /// Goal: a slow line gets no more than it carries in time, a long one is filled, and a dead one is given up soon.
+    /// A slow link is not overloaded, a high-latency link is filled, and a dead link fails quickly.
     #[tokio::test(start_paused = true)]
     async fn calls_under_way_suit_the_line() {
         for ms in [1000, 1900, 4000, 8000] {
@@ -278,7 +278,7 @@ mod tests {
         type Row<'a> = (&'a [(&'a str, usize)], usize, &'a [usize]);
         let rows: &[Row<'_>] = &[
             (&[], 0, &[]),
-            // A lone item goes at once, but waits while calls are under way.
+            // A lone item is sent at once, but waits while calls are in flight.
             (&[("a", 1)], 0, &[0]),
             (&[("a", 1)], 1, &[]),
             (&[("a", 60)], 1, &[0]),

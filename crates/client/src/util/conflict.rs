@@ -1,6 +1,5 @@
-//! Repeating an operation that lost a race for a name. It looks again and tries once more, after a wait that grows.
-//! Operations of one session that lost over the same name queue up, so that they compete with newcomers and other
-//! sessions, but not with each other.
+//! Retry with exponential backoff for operations that lose a race for a name. A session's losers on the same name queue
+//! up, so that they compete with new operations and other sessions, but not with each other.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -12,16 +11,16 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::types::error::ClientError;
 
-/// Names share so many queues; operations on two names that share one may wait for each other.
+/// Number of queues. Names are hashed to them, so unrelated names may share one.
 const QUEUES: usize = 64;
-/// How long an operation goes on losing before it gives up.
+/// How long an operation retries conflicts before it gives up.
 const RETRY_FOR: Duration = Duration::from_secs(60);
 /// How often an operation retries because its file is gone. The name may have another file by now, or the file may be purged.
 const MISSING_MAX: u32 = 12;
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(4), max: Duration::from_millis(250), attempts: 1000 };
 
-/// The queues of a session.
+/// The conflict retry queues of a session.
 pub(crate) struct ConflictQueues {
     hasher: RandomState,
     queues: Vec<Arc<Mutex<()>>>,
@@ -34,7 +33,7 @@ impl Default for ConflictQueues {
 }
 
 impl ConflictQueues {
-    /// The attempts of one operation on `what`. They cost nothing until one of them is lost.
+    /// Creates the retry state for one operation on `what`. It joins a queue only after its first conflict.
     pub(crate) fn attempts(&self, what: impl Into<String>) -> ConflictRetry {
         let what = what.into();
         let at = self.hasher.hash_one(&what) % QUEUES as u64;
@@ -44,12 +43,12 @@ impl ConflictQueues {
     }
 }
 
-/// One operation's attempts.
+/// The conflict retry state of one operation.
 pub(crate) struct ConflictRetry {
     what: String,
     queue: Arc<Mutex<()>>,
     turn: Option<OwnedMutexGuard<()>>,
-    /// Counted from the first loss: what came before may have been a long upload.
+    /// Counted from the first conflict, which may have followed a long upload.
     deadline: Option<Instant>,
     lost: u32,
     missing: u32,
@@ -63,7 +62,7 @@ impl ConflictRetry {
         self.missing <= MISSING_MAX
     }
 
-    /// Waits until another attempt is worth it; fails when there were enough.
+    /// Waits before the next attempt. Fails once the deadline or the attempt limit is reached.
     pub(crate) async fn next_attempt(&mut self) -> Result<(), ClientError> {
         let conflict = || ClientError::Conflict { what: self.what.clone() };
         let deadline = *self.deadline.get_or_insert_with(|| Instant::now() + RETRY_FOR);
@@ -112,7 +111,7 @@ mod tests {
         );
     }
 
-    /// Goal: nobody waits for ever behind an operation that does not end.
+    /// An operation queued behind a stuck one gives up at its deadline.
     #[tokio::test(start_paused = true)]
     async fn the_wait_for_a_turn_ends() {
         let queues = ConflictQueues::default();

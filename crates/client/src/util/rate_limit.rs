@@ -1,4 +1,5 @@
-//! A limit of bytes a second. A chunk begins later, and then travels as fast as ever; idle time is not saved up.
+//! Bandwidth rate limit. It delays the start of each chunk, which then travels at full speed. Idle time earns no burst
+//! credit.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -6,7 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// One limit for all transfers that share it. By default there is none.
+/// A rate limit shared by several transfers. The default is unlimited.
 #[derive(Debug, Default)]
 pub struct RateLimit {
     bytes_per_second: AtomicU64,
@@ -14,7 +15,7 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// So many bytes a second; 0 is no limit.
+    /// Creates a limit. 0 is unlimited.
     pub fn new(bytes_per_second: u64) -> Self {
         Self { bytes_per_second: bytes_per_second.into(), next: Mutex::default() }
     }
@@ -23,12 +24,12 @@ impl RateLimit {
         self.bytes_per_second.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// Waits until a chunk of so many bytes may begin.
+    /// Waits until a chunk of `bytes` may start.
     pub(crate) async fn wait(&self, bytes: u32) {
         self.wait_at_most(bytes, Duration::MAX).await;
     }
 
-    /// The same, and says whether it may. A chunk that would wait for longer is refused at once, and uses up nothing.
+    /// Like [`Self::wait`], but returns false at once, without using any budget, if the wait would exceed `max_wait`.
     pub async fn wait_at_most(&self, bytes: u32, patience: Duration) -> bool {
         let rate = self.bytes_per_second.load(Ordering::Relaxed);
         let Some(nanos) = (u64::from(bytes) * 1_000_000_000).checked_div(rate) else { return true };
@@ -53,7 +54,7 @@ mod tests {
 
     use super::*;
 
-    /// After how many milliseconds each of some chunks begins that come at once and wait for a second at most.
+    /// Submits all chunks at once with a maximum wait of one second. Returns each one's start time in milliseconds.
     async fn begins(limit: &RateLimit, chunks: &[u32]) -> Vec<Option<u128>> {
         let came = Instant::now();
         let wait = async |bytes: &u32| {
@@ -70,7 +71,7 @@ mod tests {
         assert_eq!(begun, [Some(0), Some(500), Some(750), None]);
         tokio::time::advance(Duration::from_secs(60)).await;
         let begun = begins(&limit, &[500, 500]).await;
-        assert_eq!(begun, [Some(0), Some(500)], "nothing is saved up, and nothing owed");
+        assert_eq!(begun, [Some(0), Some(500)], "neither credit nor debt carries over");
         assert_eq!(begins(&RateLimit::default(), &[u32::MAX, 1]).await, [Some(0), Some(0)]);
     }
 }

@@ -1,4 +1,4 @@
-//! Names for the ids in the audit log: of users, and of files.
+//! Resolves IDs in the audit log to user names and paths.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Queries in flight; those that wait together share a call.
+/// Maximum concurrent queries. Queued queries are batched into one call.
 const QUERIES_IN_FLIGHT: usize = 64;
 
 impl Session {
@@ -25,7 +25,8 @@ impl Session {
         Ok(found.into_iter().flatten().map(|found| (found.id, found.name)).collect())
     }
 
-    /// What a path has led to, for a query of the audit log. Of more than the servers accept, the latest count.
+    /// The inodes that a path has referred to, as a filter for an audit query. Keeps only the latest if there are more
+    /// than servers accept.
     #[boxed]
     pub async fn audited_inodes(&self, of: &RemotePath) -> Result<Vec<InodeId>, ClientError> {
         let mut inodes = match of.home() {
@@ -33,7 +34,7 @@ impl Session {
             _ => self.inodes_of(of).await?,
         };
         inodes.truncate(coffer_proto::EVENT_FILTERS_MAX);
-        // No filter would select every event.
+        // An empty filter would select every event.
         if inodes.is_empty() { Err(ClientError::not_found(of)) } else { Ok(inodes) }
     }
 

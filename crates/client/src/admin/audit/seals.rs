@@ -1,8 +1,8 @@
-//! Whether lines of the audit log were changed or taken out since they were written.
+//! Detects audit events that were modified or removed after they were written.
 //!
-//! Each minute a member seals what it has added to a series, and gives the seal to all others. So a changed line breaks the
-//! chain of seals of its member; who mends the chain has other seals than those that the others hold. Each process numbers its
-//! lines, so that one which never arrived leaves a gap.
+//! Every minute, a member writes a seal, a hash of what it has added to a series, and sends it to the other members. A
+//! modified line breaks that member's hash chain, and a recomputed chain differs from the seals that the others hold.
+//! Each process also numbers its events, so one that never arrived leaves a gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,23 +11,23 @@ use coffer_model::hash::Hash;
 use coffer_model::id::MemberId;
 use serde_json::Value;
 
-/// The name of a series in seals; the numbers are those of a query.
+/// Each series' number in queries and its name in seals.
 const SERIES: [(u32, &str); 2] = [(1, "reads"), (2, "changes")];
 
-/// What came of a check.
+/// The result of a [`LogCheck`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogReport {
-    /// Lines that were looked at.
+    /// Lines checked.
     pub lines: u64,
-    /// Seals that fit.
+    /// Seals that matched.
     pub seals: u64,
-    /// Lines that processes had to drop, by their own word.
+    /// Events that processes reported as dropped.
     pub lost: u64,
-    /// What is wrong, in words.
+    /// Descriptions of the problems found.
     pub faults: Vec<String>,
 }
 
-/// Checks lines as they lie at the members, one member and series after the other.
+/// Verifies stored audit lines, one member and series at a time.
 #[derive(Default)]
 pub struct LogCheck {
     report: LogReport,
@@ -35,7 +35,7 @@ pub struct LogCheck {
     /// Seals of each member and series: those in its own log, and those that others hold.
     own: BTreeMap<(String, String), BTreeSet<String>>,
     held: BTreeMap<(String, String), BTreeMap<String, String>>,
-    /// Numbers of lines by process and run: the first and last of each row without a gap.
+    /// Event numbers seen per process and run, as contiguous ranges (first to last).
     numbers: BTreeMap<(String, String), BTreeMap<u64, u64>>,
 }
 
@@ -45,13 +45,13 @@ impl LogCheck {
         SERIES.into_iter().map(|(number, _)| number)
     }
 
-    /// The lines of another member or series follow.
+    /// Starts the next member or series.
     pub fn begin(&mut self) {
-        // The lines before the first seal belong to one that is not there any more, or was not asked for.
+        // Lines before the first seal cannot be checked: the preceding seal was deleted or is outside the query.
         self.chain = None;
     }
 
-    /// Takes the next line of a member's series.
+    /// Adds the next line of a member's series.
     pub fn add(&mut self, member: &str, series: u32, line: &str, fields: &Value) {
         self.report.lines += 1;
         let text = |field: &str| fields[field].as_str().unwrap_or_default();
@@ -100,7 +100,7 @@ impl LogCheck {
         self.chain = bytes.map(|bytes| SealChain::after(Hash::from_bytes(bytes)));
     }
 
-    /// What it comes to, once all lines of all members have been taken.
+    /// Returns the report. Call this after adding the lines of all members.
     pub fn finish(mut self) -> LogReport {
         for ((member, series), seals) in &self.held {
             let Some(own) = self.own.get(&(member.clone(), series.clone())) else { continue };
@@ -124,14 +124,14 @@ impl LogCheck {
     }
 }
 
-/// The id of a member by what its certificate says.
+/// Derives a member's ID from the name in its certificate.
 fn member_of(instance: &str) -> String {
     let id = instance.rsplit('/').next().and_then(|id| hex::decode(id).ok());
     let id: Option<[u8; 16]> = id.and_then(|id| id.try_into().ok());
     id.map_or_else(String::new, |id| MemberId::of_volume(&id).to_string())
 }
 
-/// Adds a number to rows of numbers that follow each other.
+/// Inserts a number into a set of ranges, merging adjacent ones.
 fn insert(rows: &mut BTreeMap<u64, u64>, number: u64) {
     let before = rows.range(..=number).next_back().map(|(first, last)| (*first, *last));
     if before.is_some_and(|(_, last)| number <= last) {
@@ -188,7 +188,7 @@ mod tests {
         lines
     }
 
-    /// What comes of the logs of two members, the second of which holds the seals `held` of the first.
+    /// Checks the logs of two members. The second holds `held`, its copies of the first member's seals.
     fn check(first: &[String], held: &[String]) -> LogReport {
         let mut check = LogCheck::default();
         for (instance, lines) in MEMBERS.into_iter().zip([first, held]) {
@@ -201,8 +201,7 @@ mod tests {
         check.finish()
     }
 
-    /// Goal: whatever is done to stored lines shows: a changed line, one that is taken out, and a whole log that is written anew
-    /// with seals that fit.
+    /// Covers a modified line, a removed line, and a log rewritten with consistent seals.
     #[test]
     fn changed_lines_show() {
         let stored = log(MEMBERS[0], 1..=9);
@@ -217,7 +216,7 @@ mod tests {
         let mut shorter = stored.clone();
         shorter.remove(2);
         let faults = check(&shorter, &held).faults;
-        assert_eq!(faults.len(), 2, "the chain, and the number: {faults:?}");
+        assert_eq!(faults.len(), 2, "expected a broken chain and a gap: {faults:?}");
 
         let anew = log(MEMBERS[0], (1..=9).filter(|number| *number != 2));
         let faults = check(&anew, &held).faults;

@@ -1,31 +1,32 @@
-//! How machines that fetch one file divide it among them, without a word between them: each chunk has a **home**, the machine
-//! with the highest hash of both ids. It takes the chunk from the servers, and the others ask it.
+//! Splits a download among peers without coordination, by rendezvous hashing. Each chunk's **owner** is the peer with
+//! the highest hash of peer ID and chunk ID. The owner fetches the chunk from the servers, and the other peers fetch it
+//! from the owner.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use coffer_model::hash::Hash;
 use coffer_model::id::ChunkId;
 
-/// What names a machine: the hash of the certificate that it shows.
+/// The hash of a peer's certificate.
 pub(crate) type PeerId = Hash;
 
-/// The machines that take part, as one of them sees it.
+/// One peer's view of the peers that share a download.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Division {
-    /// This machine; none where it serves nobody.
+    /// This machine, if it serves chunks.
     pub(crate) own: Option<PeerId>,
     pub(crate) others: BTreeSet<PeerId>,
 }
 
 impl Division {
-    /// The machine that a chunk is asked of; none where that is this one, or nobody takes part.
+    /// The peer to request a chunk from. `None` if this machine owns it, or there are no peers.
     pub(crate) fn home(&self, chunk: &ChunkId) -> Option<PeerId> {
         let all = self.others.iter().chain(&self.own);
         let home = all.max_by_key(|peer| rank(peer, chunk)).copied();
         home.filter(|home| Some(*home) != self.own)
     }
 
-    /// Puts slots into the order in which they are fetched: first those that others wait for.
+    /// Orders slots for fetching: this machine's share comes first, because other peers wait for it.
     pub(crate) fn order<T>(
         &self,
         slots: VecDeque<T>,
@@ -40,7 +41,7 @@ impl Division {
     }
 }
 
-/// The highest of some machines for a chunk.
+/// The peer with the highest rendezvous hash for a chunk.
 pub(crate) fn highest<'a>(
     peers: impl Iterator<Item = &'a PeerId>,
     chunk: &ChunkId,
@@ -65,8 +66,7 @@ mod tests {
         ChunkId::from_bytes(*Hash::of("a chunk", &number.to_le_bytes()).as_bytes())
     }
 
-    /// Goal: eight machines take each chunk from the servers once, in about equal shares, and when one leaves only its own
-    /// share moves.
+    /// Eight peers own about equal shares, and when one leaves only its share is reassigned.
     #[test]
     fn every_chunk_has_one_home() {
         let seen_by = |own: u32, all: &[u32]| Division {
@@ -87,7 +87,7 @@ mod tests {
             shares[at_home[0] as usize] += 1;
             for other in all.iter().copied().filter(|it| *it != at_home[0]) {
                 assert_eq!(seen_by(other, &all).home(&chunk), Some(home));
-                // The last machine leaves.
+                // Remove the last peer.
                 if other != 7 && at_home[0] != 7 {
                     assert_eq!(seen_by(other, &all[..7]).home(&chunk), Some(home));
                 }

@@ -1,5 +1,5 @@
-//! Which machine is asked for which chunk of one file. The cluster says who has the file or fetches it; a machine that fails
-//! or is slow is given up for this file.
+//! Peer selection for the chunks of one file. The cluster lists the peers that hold or are downloading the file. A peer
+//! that fails or is slow is dropped for this file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
@@ -18,33 +18,35 @@ use super::{Given, Peer, PeerId, Sources};
 use crate::local::cache::ChunkCache;
 use crate::metadata::verify::id_bytes;
 
-/// Smaller files come from the servers: to ask who has one takes as long as to fetch it.
+/// Smaller files come from the servers, because peer discovery takes as long as the download.
 pub(crate) const FILE_BYTES_MIN: u64 = 1 << 20;
-/// Before a file of this size begins, others that fetch it are waited for a moment.
+/// Downloads of at least this size wait briefly for other peers that start the same download.
 const TOGETHER_BYTES_MIN: u64 = 64 << 20;
 const TOGETHER_WAIT: Duration = Duration::from_millis(250);
-/// How often the cluster is asked who has the file: at first more often, for those who begin together.
+/// Maximum interval between source refreshes. Early refreshes are more frequent, to find peers that start at the same
+/// time.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-/// How long it may take to say so.
+/// Timeout of a source refresh.
 const ASK_TIMEOUT: Duration = Duration::from_secs(1);
-/// A machine that does not have its chunk yet is asked again after this time.
+/// Delay before polling a peer that does not have its chunk yet.
 const ASK_AGAIN: Duration = Duration::from_millis(200);
-/// How long a machine may pause: longer than it takes to elect a leader, or to flush a disk.
+/// How long a peer may stay paused. Longer than a leader election or a disk flush.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The least time that others may need for a chunk from the servers. They are waited for twice as long.
+/// Lower bound on the estimated time for a peer to fetch a chunk from the servers. Peers are awaited for twice the
+/// estimate.
 const PATIENCE: Duration = Duration::from_secs(1);
-/// A machine that keeps a chunk waiting for so long is slow. With the bytes that a session has under way, that is less than
-/// 10 MiB a second.
+/// A peer that keeps a chunk queued this long is slow. Given a session's bytes in flight, that is under 10 MiB/s.
 const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// Servers that give a chunk within this time are worth more than waiting for a slow machine.
+/// If the servers deliver a chunk within this time, prefer them to a slow peer.
 const SERVERS_QUICK_WITHIN: Duration = Duration::from_secs(1);
-/// How long a chunk waits for a busy machine where the servers are slow too, or have lost it.
+/// How long to wait for a busy peer if the servers are slow too, or have lost the chunk.
 const PATIENCE_MAX: Duration = Duration::from_secs(30);
-/// The most machines that are connected to for one file.
+/// Maximum peer connections for one file.
 const SOURCES_MAX: usize = 64;
 
 impl Sources {
-    /// Looks who has a version of a file. None where it is not worth it. `waits` says that all of it is fetched, in any order.
+    /// Finds peers that hold a version of a file. `None` if the file is too small or peers are not used. Set `waits` if
+    /// the whole file is downloaded, in any order.
     pub(crate) async fn of_file(
         self: &Arc<Self>,
         (inode, version): (InodeId, u64),
@@ -69,13 +71,13 @@ impl Sources {
     }
 }
 
-/// Where one version of a file comes from.
+/// The peers that can supply one version of a file.
 pub(crate) struct FileSources {
     sources: Arc<Sources>,
     inode: InodeId,
     version: u64,
     cache: Option<Arc<ChunkCache>>,
-    /// Whether a machine that does not have its chunk yet is waited for.
+    /// Whether to wait for a peer that does not have its chunk yet.
     waits: bool,
     state: Mutex<State>,
 }
@@ -83,43 +85,43 @@ pub(crate) struct FileSources {
 #[derive(Default)]
 struct State {
     division: Division,
-    /// Counts its changes.
+    /// Incremented whenever `assignment` changes.
     changes: u64,
     peers: BTreeMap<PeerId, Peer>,
-    /// Those of them that have the whole file.
+    /// Peers that hold the complete file.
     whole: BTreeSet<PeerId>,
-    /// Those that take part no more.
+    /// Peers that were dropped from the assignment.
     left: BTreeSet<PeerId>,
-    /// Those of them that are only slow. No chunk waits for them; they give what they can beside the servers.
+    /// Dropped peers that are merely slow. No chunk waits for them, but they are used when they have a free permit.
     slow: BTreeSet<PeerId>,
-    /// When the last one was found slow.
+    /// When a peer was last marked slow.
     slowed: Option<Instant>,
-    /// Chunks that were left to the servers and have not come yet, and since when.
+    /// Chunks in flight from the servers, with their start times.
     at_servers: HashMap<ChunkId, Instant>,
-    /// How long the last chunk from there took, and whether any came quickly.
+    /// The latency of the last chunk from the servers, and whether any chunk arrived quickly.
     servers_took: Duration,
     servers_are_quick: bool,
-    /// When the cluster was first asked, and last.
+    /// When fetching started, and when the sources were last refreshed.
     began: Option<Instant>,
     asked: Option<Instant>,
-    /// Chunks that were fetched.
+    /// The chunks fetched so far.
     chunks: Vec<ChunkId>,
 }
 
 impl State {
-    /// The machine that a chunk waits for.
+    /// The peer to request a chunk from.
     fn source_of(&self, chunk: &ChunkId) -> Option<(PeerId, Peer)> {
         let whole = || highest(self.whole.difference(&self.left), chunk);
         let id = self.division.home(chunk).or_else(whole)?;
         Some((id, self.peers.get(&id)?.clone()))
     }
 
-    /// The machines that have the whole file.
+    /// The peers that hold the complete file.
     fn holders(&self) -> impl Iterator<Item = (PeerId, Peer)> {
         self.whole.iter().filter_map(|id| Some((*id, self.peers.get(id)?.clone())))
     }
 
-    /// A machine takes part no more. Its chunks get other homes.
+    /// Drops a peer, which reassigns its chunks.
     fn leave(&mut self, id: PeerId) {
         self.left.insert(id);
         self.slow.remove(&id);
@@ -128,7 +130,7 @@ impl State {
         }
     }
 
-    /// A machine has kept a chunk waiting. One is given up at a time: the others may only have waited for this one.
+    /// Marks a peer as slow. Only one is dropped at a time, because the others may merely be waiting for it.
     fn note_slow(&mut self, id: PeerId) {
         if !self.left.contains(&id) && self.slowed.is_none_or(|at| at.elapsed() > PATIENCE) {
             self.leave(id);
@@ -144,7 +146,7 @@ impl State {
         }
     }
 
-    /// How long others may need for a chunk from the servers: they probably share this machine's line.
+    /// Estimates how long a peer needs to fetch a chunk from the servers, assuming that it shares this machine's link.
     fn patience(&self) -> Duration {
         self.at_servers
             .values()
@@ -152,7 +154,8 @@ impl State {
             .fold(self.servers_took.max(PATIENCE), Duration::max)
     }
 
-    /// Whether a chunk is asked of a machine only because its first home was given up. That machine may not have given it up.
+    /// Whether a peer owns a chunk only because this machine dropped the first owner. That peer may not have dropped
+    /// it.
     fn is_stand_in(&self, id: &PeerId, chunk: &ChunkId) -> bool {
         highest(self.left.iter().chain([id]), chunk) != Some(*id)
     }
@@ -163,7 +166,7 @@ impl FileSources {
         self.state.lock()
     }
 
-    /// Asks the cluster who has the file, and connects to those that are new.
+    /// Queries the cluster for the file's sources and connects to new ones.
     async fn ask(&self) {
         self.state().asked = Some(Instant::now());
         let connection = &self.sources.connection;
@@ -175,7 +178,7 @@ impl FileSources {
         let answer = match timeout(ASK_TIMEOUT, answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => {
-                tracing::debug!(error = error.message(), "nobody says who has the file");
+                tracing::debug!(error = error.message(), "cannot look up peers for file");
                 return;
             }
             Err(_) => return,
@@ -197,7 +200,8 @@ impl FileSources {
             .filter(|id| reached.contains_key(id))
             .collect();
         let mut state = self.state();
-        // A new leader knows nobody for some seconds. A machine that is really gone fails when it is asked.
+        // Keep known peers: a new leader lists none for a few seconds. A peer that is really gone fails on its next
+        // request.
         let liars = self.sources.liars.lock().clone();
         let known = state.peers.iter().filter(|(id, _)| !liars.contains(id));
         for (id, peer) in known.take(SOURCES_MAX.saturating_sub(reached.len())) {
@@ -209,7 +213,7 @@ impl FileSources {
         let own = own.or(state.division.own);
         let others = reached.keys().copied().filter(is_in);
         let others = match own {
-            // Who has all of it gives more than who fetches it.
+            // Prefer peers with the complete file to those still downloading it.
             None if whole.iter().any(is_in) => whole.iter().copied().filter(is_in).collect(),
             _ => others.collect(),
         };
@@ -220,7 +224,7 @@ impl FileSources {
         (state.peers, state.whole) = (reached, whole);
     }
 
-    /// Asks again, behind the caller's back, if that was long ago.
+    /// Refreshes the sources in the background, if a refresh is due.
     fn ask_if_due(self: &Arc<Self>) {
         let mut state = self.state();
         let age = state.began.get_or_insert_with(Instant::now).elapsed();
@@ -234,12 +238,12 @@ impl FileSources {
         tokio::spawn(async move { own.ask().await });
     }
 
-    /// Counts how often it has changed who takes part.
+    /// A counter that increases whenever the set of peers changes.
     pub(crate) fn changes(&self) -> u64 {
         self.state().changes
     }
 
-    /// Puts slots into the order in which they are best fetched.
+    /// Orders slots so that this machine's share is fetched first.
     pub(crate) fn order<T>(
         &self,
         slots: VecDeque<T>,
@@ -249,8 +253,8 @@ impl FileSources {
         division.order(slots, chunk)
     }
 
-    /// A chunk that is not of the servers: from this machine's own disk, or from another machine, which is named. None where the
-    /// servers are to be asked.
+    /// Fetches a chunk from the local cache or a peer, and returns the peer's ID if one supplied it. `None` means that
+    /// the caller must use the servers.
     pub(crate) async fn fetch(
         self: &Arc<Self>,
         ticket: &Bytes,
@@ -282,12 +286,12 @@ impl FileSources {
                 Given::Bytes(bytes) => return Some((source.0, bytes)),
                 Given::NotYet if !self.waits => return None,
                 Given::NotYet if self.state().is_stand_in(&source.0, &chunk) => return None,
-                // To give up a machine that fetches too makes the servers send its share again.
+                // Dropping a peer that is also downloading makes the servers send its share again.
                 Given::NotYet | Given::Busy
                     if began.elapsed() < PAUSE_MAX && !self.state().whole.contains(&source.0) => {}
                 Given::NotYet => self.state().note_slow(source.0),
                 Given::Busy if self.state().servers_are_quick => self.state().note_slow(source.0),
-                // One chunk at a time finds out whether the servers are any better.
+                // Probe the servers' speed with one chunk at a time.
                 Given::Busy if self.state().at_servers.is_empty() => return None,
                 Given::Busy if began.elapsed() > PATIENCE_MAX => return None,
                 Given::Busy => {}
@@ -308,7 +312,7 @@ impl FileSources {
         None
     }
 
-    /// Asks one machine until it has the chunk, or has kept it waiting for too long.
+    /// Polls one peer until it has the chunk or the wait times out.
     async fn wait_for(&self, source: &(PeerId, Peer), ticket: &Bytes, chunk: ChunkId) -> Given {
         let began = Instant::now();
         let is_awaited = || {
@@ -325,7 +329,8 @@ impl FileSources {
         Given::NotYet
     }
 
-    /// A chunk that the storage nodes have lost, checked, from any machine that has the whole file, however slow it is.
+    /// Fetches and verifies a chunk that the storage nodes have lost, from any peer with the complete file, however
+    /// slow.
     pub(crate) async fn fetch_lost(&self, ticket: &Bytes, chunk: ChunkId) -> Option<Bytes> {
         let holders: Vec<_> = self.state().holders().collect();
         for holder in holders {
@@ -342,7 +347,7 @@ impl FileSources {
         None
     }
 
-    /// What a machine gave was not the chunk. It is not asked for anything again.
+    /// Bans a peer that returned a corrupt chunk, for the rest of the session.
     pub(crate) fn lied(&self, id: PeerId) {
         tracing::warn!(peer = %id, "peer returned a corrupt chunk; skipping this peer");
         self.sources.liars.lock().insert(id);
@@ -351,7 +356,7 @@ impl FileSources {
         state.whole.remove(&id);
     }
 
-    /// Keeps a chunk that was checked for other machines.
+    /// Records the arrival of a verified chunk, and caches it for other peers.
     pub(crate) fn keep(&self, chunk: ChunkId, sealed: &[u8]) {
         self.state().note_arrived(&chunk);
         if let Some(cache) = &self.cache {
@@ -360,7 +365,7 @@ impl FileSources {
         }
     }
 
-    /// The whole file was fetched.
+    /// Marks the file as complete in the cache.
     pub(crate) fn finish(&self) {
         if let Some(cache) = &self.cache {
             let chunks = std::mem::take(&mut self.state().chunks);

@@ -1,7 +1,7 @@
-//! Deciding how an item comes back, and who can then read it. Nothing is changed here.
+//! Plans how an item is restored and who can then read it, without changing anything.
 //!
-//! A restore to the item's previous folder names no destination, so it must not choose one with more readers: missing parents
-//! are restricted where their originals were, and a folder that only has the same name is rejected if it adds a reader.
+//! A restore to the item's previous folder has no explicit destination, so it must not add readers. Missing parents are
+//! restricted if their originals were, and a different folder with the same name is rejected if it adds a reader.
 
 use coffer_model::name::RemotePath;
 use coffer_model::object::{HeadLeaf, Kind};
@@ -21,7 +21,7 @@ const WIDENS_ACCESS: ClientError = ClientError::InvalidArgument {
 };
 
 pub(super) struct Plan {
-    /// The session within the deepest existing directory of the destination.
+    /// A session based at the deepest existing directory of the destination.
     pub(super) session: Session,
     /// The directories to create, outermost first, and whether each is restricted.
     pub(super) parents: Vec<(RemotePath, bool)>,
@@ -35,11 +35,11 @@ pub(super) struct Plan {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Method {
-    /// The item has the name already, and gets its earlier version.
+    /// The item is already at the path, and reverts to the earlier version.
     Revert,
-    /// It leaves the trash.
+    /// The item is relinked from the trash.
     Link,
-    /// It stays where it is, and one version is copied.
+    /// The item stays where it is, and one version is copied.
     Copy { restricts: bool },
 }
 
@@ -142,7 +142,7 @@ impl Session {
         is_in_place: bool,
         plan: &mut Plan,
     ) -> Result<(Site, bool), ClientError> {
-        // The folders that the missing paths led to, from the item upwards.
+        // Find the original folders of the missing paths, from the item upwards.
         let mut original = is_in_place.then_some(item.parent.inode);
         let mut were_restricted = Vec::new();
         for path in destination.missing.iter().rev() {

@@ -1,4 +1,4 @@
-//! What a put is to make: a new file, or the next version of one that exists.
+//! Decides whether an upload creates a file or a new version of an existing one, and builds its op.
 
 use std::sync::Arc;
 
@@ -24,11 +24,10 @@ use crate::metadata::verify::Vault;
 use crate::namespace::names::check_etag;
 use crate::types::error::ClientError;
 
-/// The file that a put makes, or makes a new version of.
+/// The file that an upload creates or updates.
 pub(super) enum Goal {
-    /// One that does not exist yet; `former` is the tombstone under its name.
+    /// A new file. `former` is the tombstone at its name, if any.
     New { inode: InodeId, former: Option<LeafHash>, versions_before: u64 },
-    /// One that does.
     Existing(Box<Existing>),
 }
 
@@ -82,7 +81,7 @@ impl Goal {
         }
     }
 
-    /// The vault the file lies in, or will.
+    /// The vault that contains, or will contain, the file.
     pub(super) fn vault<'a>(&'a self, target: &'a Target<'_>) -> &'a Arc<Vault> {
         match self {
             Self::New { .. } => &target.parent.vault,
@@ -90,7 +89,7 @@ impl Goal {
         }
     }
 
-    /// The number of the version that it makes, at its name.
+    /// The new version's number at its path.
     pub(super) fn number(&self) -> u64 {
         match self {
             Self::New { versions_before, .. } => versions_before + 1,
@@ -131,7 +130,7 @@ impl Goal {
         }
     }
 
-    /// The op that makes what was uploaded the current version.
+    /// Builds the op that commits the uploaded content.
     pub(super) fn op(
         &self,
         cluster: ClusterId,
@@ -207,11 +206,11 @@ impl Goal {
     }
 }
 
-/// A change of attributes, and what is sealed beside it.
+/// An attribute change with its encrypted payload.
 type SealedAttrs = (Change<InodeId, AttrsLeaf>, Vec<u8>);
 
 impl Existing {
-    /// New attributes, where they are to change.
+    /// The attribute change, if the upload changes any.
     fn changed_attrs(
         &self,
         cluster: &ClusterId,

@@ -1,5 +1,5 @@
-//! Puts with a name of the caller's. Members remember for an hour what became of a request, so whoever has lost the answer
-//! gets it again, whatever was written since.
+//! Idempotent uploads. Members remember a request's outcome for an hour, so a caller that lost the response gets the
+//! original result, regardless of later writes.
 
 use coffer_model::hash::Hash;
 use coffer_model::id::{RequestId, WriteId};
@@ -10,7 +10,7 @@ use crate::history::past::Moment;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// The requests of one put, of which each next one follows on a refusal.
+/// Derives the request IDs of one upload from its idempotency key. Each rejection advances to the next ID.
 pub(super) struct NamedRequest {
     name: Option<WriteId>,
     attempt: u32,
@@ -21,14 +21,14 @@ impl NamedRequest {
         Self { name, attempt: 0 }
     }
 
-    /// The id of the next request; none for a put without a name.
+    /// The next request's ID, or `None` without an idempotency key.
     pub(super) fn id(&self) -> Option<RequestId> {
         let seed = [self.name?.as_bytes().as_slice(), &self.attempt.to_le_bytes()].concat();
         let hash = Hash::of("coffer/v1/client/request", &seed);
         hash.as_bytes().first_chunk().map(|id| RequestId::from_bytes(*id))
     }
 
-    /// What became of this put before, if it was applied and that is remembered.
+    /// The result of an earlier attempt, if it was applied and the members still remember it.
     pub(super) async fn answered(
         &mut self,
         session: &Session,
@@ -36,7 +36,7 @@ impl NamedRequest {
     ) -> Result<Option<Committed>, ClientError> {
         while let Some(id) = self.id() {
             let answer = match session.metadata.outcomes_of(id).await {
-                // A cluster of a release that does not remember.
+                // The cluster's release does not remember outcomes.
                 Err(ClientError::OtherRelease) => {
                     self.name = None;
                     return Ok(None);
@@ -53,7 +53,7 @@ impl NamedRequest {
     }
 }
 
-/// What the put made: what the path held right after it.
+/// Reconstructs an upload's result from the state of the path at its revision.
 async fn held(session: &Session, path: &str, revision: u64) -> Result<Committed, ClientError> {
     let path: RemotePath = path.parse().map_err(|why| ClientError::invalid_name(path, why))?;
     let stat = session.as_of(Moment::Revision(revision)).await?.stat(&path).await?;

@@ -16,13 +16,13 @@ use crate::types::error::ClientError;
 pub(super) struct PreviousChunks {
     inode: InodeId,
     head: HeadLeaf,
-    /// The chunks of the range of slots that ends before `loaded`.
+    /// The chunks of the most recently loaded range, which ends before `loaded`.
     chunks: BTreeMap<u64, SlotChunk>,
     loaded: u64,
 }
 
 impl PreviousChunks {
-    /// None for a file of one chunk: any change replaces that, so the query would rarely pay.
+    /// `None` for a single-slot file: any change replaces its chunk, so the query would rarely help.
     pub(super) fn of(inode: InodeId, head: &HeadLeaf) -> Option<Self> {
         (head.slots > 1).then(|| Self {
             inode,

@@ -1,4 +1,4 @@
-//! Sealing the slots of one write.
+//! Encrypts the slots of one write.
 
 use std::sync::Arc;
 
@@ -15,19 +15,19 @@ use crate::metadata::inode::FileKeys;
 use crate::metadata::verify::Vault;
 use crate::types::error::ClientError;
 
-/// What it takes to seal the slots of one write.
+/// The keys and context needed to encrypt the slots of one write.
 pub(crate) struct Seal {
     pub(crate) cluster: ClusterId,
     pub(crate) inode: InodeId,
     pub(crate) key: Arc<FileKeys>,
     pub(crate) write: WriteId,
     pub(crate) class: ChunkClass,
-    /// The vault the file lies in.
+    /// The vault that contains the file.
     pub(crate) vault: Arc<Vault>,
 }
 
 impl Seal {
-    /// Seals a slot; nothing if it is all zeros. A slot that is not full is the last one, and padded.
+    /// Encrypts a slot, or returns `None` if it is all zeros. A partial slot is the last one, and is padded.
     pub(crate) fn slot(
         &self,
         slot: u64,
@@ -36,7 +36,7 @@ impl Seal {
         self.slot_replacing(slot, bytes, None)
     }
 
-    /// The same, but unchanged bytes give the `previous` chunk again, if that is encrypted with the current key.
+    /// Like [`Self::slot`], but returns the `previous` chunk if the bytes are unchanged and it uses the current key.
     pub(crate) fn slot_replacing(
         &self,
         slot: u64,

@@ -103,7 +103,7 @@ impl ChangedSlots {
         bytes
     }
 
-    /// Forgets the slots from `end` on.
+    /// Discards the slots from `end` onwards.
     pub(super) fn truncate(&mut self, end: u64) {
         while let Some((&slot, _)) = self.plaintext.range(end..).next() {
             self.take(slot);
@@ -113,7 +113,7 @@ impl ChangedSlots {
         self.in_flight.retain(|(slot, _)| *slot < end);
     }
 
-    /// Starts uploading the pending slots, but for the one that is being written. Waits while too much is in flight.
+    /// Starts uploading all pending slots except the one being written. Waits while the upload budget is exhausted.
     pub(super) async fn upload(
         &mut self,
         session: &Session,
@@ -166,7 +166,7 @@ impl ChangedSlots {
         Ok(())
     }
 
-    /// Makes the stored slots that match pending again, as far as their plaintext is held.
+    /// Marks matching stored slots as pending again, if their plaintext is still in memory.
     pub(super) fn requeue(&mut self, matches: impl Fn(&Slot) -> bool) {
         let again =
             |slot: &u64, content: &mut Slot| matches(content) && self.plaintext.contains_key(slot);

@@ -1,5 +1,5 @@
-//! Turns a draft into one op. After a conflict, the op is signed again on the draft's own base: the last commit wins whole, and
-//! bytes from two machines are never mixed.
+//! Commits a draft as one op. After a conflict, the op is signed again on the draft's own base: the last writer wins in
+//! full, and bytes from two machines are never mixed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -58,7 +58,7 @@ impl Draft {
         let mut attempts = session.attempts(self.file.path.to_string());
         let (head, attrs, sent) = loop {
             self.prepare().await?;
-            // A change of attributes alone must not bring back the content that it was made on.
+            // An attribute-only change must not revert the content to the draft's base.
             if let Some(found) =
                 self.file.found().filter(|_| !self.is_written && !self.is_pinned).cloned()
             {

@@ -1,5 +1,4 @@
-//! Which file a draft belongs to. It follows the file through renames and key rotations, and never takes another file at the same
-//! path for it.
+//! Tracks a draft's file across renames and key rotations, without confusing it with another file at the same path.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,11 +22,11 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::types::options::Guards;
 
-/// How often a file is traced while it keeps moving.
+/// Maximum attempts to locate a file that keeps moving.
 const TRACE_ATTEMPTS: u32 = 8;
-/// The conflict copies that one file can get within a second.
+/// Maximum conflict copies of one file per second.
 const COPIES_MAX: u32 = 8;
-/// A longer ending is part of the name, and says nothing about the type.
+/// A longer suffix is treated as part of the name, not as an extension.
 const EXTENSION_BYTES_MAX: usize = 16;
 
 pub(super) struct Identity {
@@ -38,7 +37,7 @@ pub(super) struct Identity {
     pub(super) vault: Arc<Vault>,
     pub(super) parent: Arc<Directory>,
     pub(super) state: State,
-    /// When the keys were last verified; none if they are in doubt.
+    /// When the keys were last verified. `None` if they must be verified again.
     pub(super) verified: Option<Instant>,
     /// The path that the file is to take over from another new file, once it is stored.
     displaces: Option<RemotePath>,
@@ -49,7 +48,7 @@ pub(super) struct Identity {
 
 pub(super) enum State {
     New(Box<NewFile>),
-    /// This draft has created it as a placeholder, with these leaves.
+    /// This draft created the file as a placeholder, with these leaves.
     Reserved {
         head: LeafHash,
         attrs: LeafHash,
@@ -203,7 +202,8 @@ impl Identity {
         Err(ClientError::Conflict { what: self.path.to_string() })
     }
 
-    /// Takes the state of an entry if it is this file. Any writer can sign an entry with any ID, so the keys must match too.
+    /// Adopts an entry's state if it is this file. Any writer can sign an entry with any ID, so the keys must match
+    /// too.
     pub(super) fn adopt(
         &mut self,
         session: &Session,
@@ -260,7 +260,7 @@ impl Identity {
         Ok(true)
     }
 
-    /// Asks where the file, or the directory of a new file, is now. Returns whether it is still in the tree.
+    /// Looks up the current path of the file, or of a new file's directory. Returns whether it is still in the tree.
     async fn trace(&mut self, session: &Session) -> Result<bool, ClientError> {
         let (inode, keys) = match self.state {
             State::New(_) => (self.parent.inode, Keys::Directory(&self.parent)),
@@ -312,7 +312,8 @@ impl Identity {
         if self.follow(session, true).await? { Ok(()) } else { Err(gone) }
     }
 
-    /// Rotates the key of a stored file that could not be given another one before it was created. Returns whether it did.
+    /// Rotates a stored file's key if it was exposed and could not be replaced before creation. Returns whether it
+    /// rotated.
     pub(super) async fn rotate_if_exposed(
         &mut self,
         session: &Session,

@@ -20,11 +20,11 @@ use crate::types::error::ClientError;
 
 /// Bounds the memory that a server can make a client spend on one history: about half a million records of a small group.
 const HISTORY_BYTES_MAX: usize = 1 << 30;
-/// What a record takes beside its list of members.
+/// Estimated memory per record, excluding its member list.
 const RECORD_BYTES: usize = 2048;
 /// Records requested in one call; each may have a list of 64 KiB.
 const RECORDS_PER_READ: usize = 16;
-/// One in so many records of a history becomes a checkpoint, because old files cite old records.
+/// Every nth record of a history becomes a checkpoint, because old files cite old records.
 const CHECKPOINT_INTERVAL: usize = 64;
 
 /// A record that is not verified yet.
@@ -77,7 +77,7 @@ impl Connection {
             };
             let record = match verify() {
                 Ok(record) => record,
-                // Members may have renewed their keys.
+                // The list's members may have rotated their keys.
                 Err(_) => {
                     self.prove_identities().await?;
                     verify()?
@@ -96,7 +96,8 @@ impl Connection {
         Ok(())
     }
 
-    /// The wanted records and all unverified ones that they depend on, oldest first; and the verified ones where that ends.
+    /// Returns the wanted records and their unverified dependencies, oldest first, and the verified records at which
+    /// the chain ends.
     async fn fetch_history(
         &self,
         wanted: &BTreeSet<LeafHash>,
@@ -121,7 +122,7 @@ impl Connection {
                 history.sort_by_key(|record| record.proven.sequence(&record.leaf).ok());
                 return Ok((history, verified));
             }
-            // The longer the history turns out to be, the more of it is requested ahead.
+            // Prefetch more as the history turns out to be longer.
             let earlier = (history.len() * 4).min(EARLIER_RECORDS_MAX as usize) / missing.len();
             for some in missing.chunks(RECORDS_PER_READ) {
                 for (hash, record) in self.fetch_records(some, earlier).await? {
@@ -144,7 +145,7 @@ impl Connection {
         }
     }
 
-    /// Records by the hashes of their content, whichever were requested.
+    /// Fetches records, keyed by the hash of their actual content rather than the requested one.
     async fn fetch_records(
         &self,
         hashes: &[LeafHash],
@@ -201,7 +202,7 @@ impl Connection {
         (proven, leaf): &(Arc<Proven>, pb::ProvenLeaf),
     ) -> Result<(), ClientError> {
         if self.verifier.admit_session(hash, proven, leaf).is_err() {
-            // The author may have renewed their keys.
+            // The author may have rotated their keys.
             self.prove_identities().await?;
             if let Err(error) = self.verifier.admit_session(hash, proven, leaf) {
                 tracing::debug!(%error, "cannot verify a session");

@@ -34,7 +34,7 @@ struct Loaded {
 }
 
 impl Checkpoints {
-    /// Without a path they last as long as the session.
+    /// Without a path, checkpoints are kept in memory only.
     pub(crate) const fn at(path: Option<PathBuf>) -> Self {
         Self { path, loaded: OnceLock::new() }
     }

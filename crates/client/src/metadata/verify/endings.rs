@@ -1,4 +1,4 @@
-//! Answers from the log about who ended a directory entry, which outlast a purge.
+//! Searches the log for the ops that removed, moved or replaced directory entries. These ops survive a purge.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use crate::types::stat::{Gone, How};
 /// The signed ops that a search has found.
 #[derive(Default)]
 pub(crate) struct Endings {
-    /// By the hash of the leaf that it replaced.
+    /// Each replacing leaf, by the hash of the leaf that it replaced.
     pub(crate) replaced: BTreeMap<LeafHash, (Checked<EntryLeaf>, Gone)>,
     /// The caller checks that the author owns the target.
     pub(crate) purges: Vec<SignedPurge>,
@@ -37,7 +37,7 @@ pub(crate) struct SignedPurge {
 }
 
 impl Metadata {
-    /// Whether the servers have nothing left of a file or directory.
+    /// Whether a file or directory has been purged completely.
     pub(crate) async fn is_purged(&self, inode: InodeId) -> Result<bool, ClientError> {
         let query = Query::Whereabouts(pb::WhereaboutsQuery { inode: id_bytes(inode) });
         match self.questions().ask(query).await {

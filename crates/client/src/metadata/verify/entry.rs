@@ -1,4 +1,4 @@
-//! Directory entries: each is bound to the directory and name that were requested, and its keys to the entry.
+//! Verifies directory entries: binds each to the requested directory and name, and its keys to the entry.
 
 use std::sync::Arc;
 
@@ -26,21 +26,21 @@ use crate::types::error::ClientError;
 /// Far above any real count, and low enough that sums of version numbers cannot overflow.
 const VERSIONS_MAX: u64 = 1 << 60;
 
-/// What an entry was requested with, and the answer that it came in.
+/// The request parameters and the proofs against which an entry is verified.
 #[derive(Clone, Copy)]
 pub(super) struct Context<'a> {
     pub(super) proven: &'a Proven,
     pub(super) revision: u64,
-    /// The name; none where any name of the directory may come.
+    /// The expected name tag, or `None` in a listing.
     pub(super) tag: Option<NameTag>,
     pub(super) want: pb::Want,
-    /// The revision that is read, if it is not the present. The inode may be elsewhere by now. 0 stands for the history of a
-    /// name, which also has purged inodes.
+    /// The revision read, unless it is the latest. The inode may have moved since. `Some(0)` means the history of a
+    /// name, which includes purged inodes.
     pub(super) past: Option<u64>,
 }
 
 impl Metadata {
-    /// Looks a name up in a directory.
+    /// Looks up a name in a directory.
     pub(crate) async fn look_up(
         &self,
         parent: &Arc<Directory>,
@@ -54,7 +54,7 @@ impl Metadata {
             .map(|(_, found)| found))
     }
 
-    /// Looks up to 64 names up in a directory, with attributes and current versions.
+    /// Looks up at most 64 names in a directory, with their attributes and current versions.
     pub(crate) async fn look_up_all(
         &self,
         parent: &Arc<Directory>,
@@ -64,7 +64,7 @@ impl Metadata {
         self.look_up_tags(parent, &tags).await
     }
 
-    /// The same by name tags.
+    /// Like [`Self::look_up_all`], by name tags.
     pub(crate) async fn look_up_tags(
         &self,
         parent: &Arc<Directory>,
@@ -133,8 +133,8 @@ impl Metadata {
         Context { proven, revision, tag: None, want, past: Some(self.at()).filter(|at| *at > 0) }
     }
 
-    /// Verifies and opens an entry. If `directory` has been moved or its key rotated since it was opened, it is replaced by its
-    /// current state.
+    /// Verifies and decrypts an entry. If `directory` was moved or its key rotated since it was opened, it is refreshed
+    /// in place.
     pub(super) async fn open_entry(
         &self,
         directory: &mut Arc<Directory>,
@@ -153,8 +153,8 @@ impl Metadata {
         }
     }
 
-    /// A share in a past listing may be encrypted to a vault that was created around it later. Reopens `directory` if `found` is closed
-    /// for want of its parent's key, and returns whether it did.
+    /// A share in a past listing may be encrypted to a vault that was created around it later. Reopens `directory` if
+    /// `found` is closed only because its parent's key is missing, and returns whether it did.
     pub(super) async fn reopen_for_share(
         &self,
         directory: &mut Arc<Directory>,
@@ -194,7 +194,8 @@ impl Metadata {
             self.retrace(directory.inode, &directory.vault, Some(Keys::Directory(directory))).await;
         let current = current.map(|traced| traced.secret).and_then(|secret| match secret {
             Secret::Directory(mut current) => {
-                // Only the server says where it is, so a write resolves its path again. The root of a share needs no path.
+                // Its location is unverified, so a write must resolve its path again. The root of a share needs no
+                // path.
                 if let Some(current) = Arc::get_mut(&mut current) {
                     current.is_exposed = true;
                 } else if directory.vault.inode() != directory.inode {
@@ -218,7 +219,7 @@ pub(super) fn may_be_outdated(error: &ClientError) -> bool {
     matches!(error, ClientError::Conflict { .. } | ClientError::Tampered { .. })
 }
 
-/// Keys that were fetched after an answer cannot be older than it.
+/// Reports a key conflict as tampering, because keys fetched after an answer cannot be older than it.
 pub(super) fn withheld_key(error: ClientError) -> ClientError {
     match error {
         ClientError::Conflict { .. } => ClientError::tampered("a current key is withheld"),
@@ -227,7 +228,7 @@ pub(super) fn withheld_key(error: ClientError) -> ClientError {
 }
 
 impl Connection {
-    /// Verifies and opens an entry with the keys and lists that `directory` has.
+    /// Verifies and decrypts an entry with the keys and access lists of `directory`.
     pub(super) async fn open_found(
         &self,
         directory: &Directory,
@@ -310,7 +311,7 @@ impl Connection {
         })
     }
 
-    /// The vault and keys behind a verified entry, and whether a revoked user may know the current key.
+    /// Returns a verified entry's vault and keys, and whether a revoked user may know the current key.
     async fn open_keys(
         &self,
         directory: &Directory,
@@ -358,7 +359,7 @@ impl Connection {
         Ok((vault, secret, is_exposed))
     }
 
-    /// Decrypts the previous keys of an inode, each with a later one. Those that did not come with the answer are fetched.
+    /// Decrypts an inode's previous keys, each with a later one, and fetches any that the answer omitted.
     pub(super) async fn with_previous_keys(
         &self,
         inode: InodeId,
@@ -381,7 +382,7 @@ impl Connection {
         Ok(opened)
     }
 
-    /// Returns the oldest generation that is open.
+    /// Decrypts previous keys into `opened`, and returns the oldest generation reached.
     fn decrypt_previous(&self, inode: InodeId, opened: &mut Opened, keys: &[pb::FormerKey]) -> u32 {
         for pb::FormerKey { generation, sealed_under, sealed } in keys {
             let later = opened.all().rfind(|(it, _)| it == sealed_under && it > generation);
@@ -405,7 +406,7 @@ impl Connection {
         match self.ask(vec![query]).await.map(|mut reading| reading.answers.pop()) {
             Ok(Some(Answer::EarlierKeys(answer))) => Ok(answer.keys.into()),
             Ok(_) => Err(wrong_answer()),
-            // An old name can lead to a file that is purged or out of reach.
+            // A past entry may refer to a file that is purged or inaccessible.
             Err(
                 ClientError::OtherRelease
                 | ClientError::Denied { .. }

@@ -1,4 +1,4 @@
-//! Answers about the past: what a name has held, the versions of a file, the trash, and revisions by time.
+//! Verifies history queries: the past entries of a name, a file's versions, the trash, and revisions by time.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::metadata::inode::{Directory, Found, Secret, nothing};
 use crate::types::error::ClientError;
 use crate::types::stat::{Gone, How, TrashItem};
 
-/// A period for which a name held one file or directory.
+/// A period during which a name referred to one inode.
 pub(crate) struct Held {
     pub(crate) parent: Arc<Directory>,
     pub(crate) found: Found,
@@ -31,11 +31,11 @@ pub(crate) struct Held {
     pub(crate) ended: Option<(u64, Gone)>,
 }
 
-/// The revisions that a server names for a time. Unsigned.
+/// The server's mapping of a time to revisions. Unsigned.
 pub(crate) struct Revisions {
     pub(crate) then: u64,
     pub(crate) now: u64,
-    /// The first that can be read; 0 while the cluster keeps no history.
+    /// The earliest readable revision, or 0 if the cluster keeps no history yet.
     pub(crate) first: u64,
 }
 
@@ -52,7 +52,7 @@ impl Metadata {
         Ok(Revisions { then: answer.revision.min(now), now, first: answer.history_since })
     }
 
-    /// What a name has held, newest first, back to the log position `from`.
+    /// The history of a name, newest first, back to the log position `from`.
     pub(crate) async fn held(
         &self,
         directory: &Arc<Directory>,
@@ -150,7 +150,7 @@ impl Metadata {
     ) -> Result<(Held, pb::OpPlace), ClientError> {
         let (proven, entry) = (context.proven, holding.entry.as_ref().ok_or_else(wrong_answer)?);
         let found = self.connection().open_found(directory, entry, context).await?;
-        // If its key was rotated, the name got the inode by an earlier op.
+        // If the key was rotated, an earlier op first linked the inode.
         let first = holding.first.as_ref().or(entry.entry.as_ref()).ok_or_else(wrong_answer)?;
         let (_, began) = self.connection().verifier.change_of_name(
             proven,
@@ -166,7 +166,7 @@ impl Metadata {
         if let Some(leaf) = &holding.ended {
             let (end, gone) =
                 self.ending(proven, (leaf, holding.ended_ms), &found, &directory.vault)?;
-            // Of a name that was replaced before history was kept, only the beginning is known.
+            // For an entry replaced before history was kept, only the start is known.
             let is_unknown =
                 gone.how == How::Replaced && proven.place(leaf)? == proven.place(first)?;
             ended = Some((newer.filter(|_| is_unknown).unwrap_or(end), gone));
@@ -178,7 +178,7 @@ impl Metadata {
         ))
     }
 
-    /// Verifies the op that took the name from `found`, whose directory is in `vault`.
+    /// Verifies the op that ended the entry `found`, whose directory is in `vault`.
     fn ending(
         &self,
         proven: &Proven,
@@ -188,7 +188,7 @@ impl Metadata {
     ) -> Result<(u64, Gone), ClientError> {
         let (previous, next) =
             self.connection().verifier.change_of_name(proven, leaf, found.key, vault)?;
-        // In a row from before history was kept, one op stands for both ends.
+        // In a row that predates history, the same op is given as both start and end.
         let is_migrated = next.hash == found.hash;
         ensure(
             previous == Some(found.hash) || is_migrated,
@@ -338,8 +338,8 @@ fn advances(start: Option<TrashCursor>, items: &[TrashItem], next: Option<TrashC
     start.into_iter().chain(rows).chain(next).map(order).is_sorted_by(|one, other| one < other)
 }
 
-/// The most times that are looked at for one path; what is older is found by its moment.
+/// Maximum periods examined for one path. Older ones need a point-in-time read.
 pub(crate) const PERIODS_MAX: usize = 10_000;
 
-/// Versions asked for at a time.
+/// Versions per page.
 pub(crate) const VERSIONS_PAGE: u32 = 500;

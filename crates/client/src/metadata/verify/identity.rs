@@ -1,4 +1,4 @@
-//! Who signed an op: sessions, the identities that vouch for them, and the records of users and groups.
+//! Verifies the author of an op: session certificates, the identities that sign them, and user and group records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,28 +18,28 @@ use super::proofs::{Proven, earliest};
 use super::{Checked, Principal, Verifier};
 use crate::types::error::ClientError;
 
-/// A key that signs for a user, or did.
+/// A user's current or previous signing key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Identity {
     pub(crate) key: PublicKey,
-    /// When another one took its place; none for the present one, and where that was not asked for.
+    /// When the key was replaced. `None` if it is current or its history was not fetched.
     until: Option<LogTime>,
 }
 
 impl Identity {
-    /// The present one, as far as is known.
+    /// An identity with no known successor.
     pub(crate) const fn of(key: PublicKey) -> Self {
         Self { key, until: None }
     }
 
-    /// Whether it signed for its user at a time.
+    /// Whether the key was valid at `time`.
     fn counts_at(&self, time: LogTime) -> bool {
         self.until.is_none_or(|until| time <= until)
     }
 }
 
 impl Verifier {
-    /// The session that signed an op, unless it is verified already.
+    /// The session that signed an op, unless it is already verified.
     pub(super) fn unknown_session(&self, op: &ProvenOp) -> Option<CertificateHash> {
         match op.header.author {
             Author::Session(hash) if self.sessions.get(&hash).is_none() => Some(hash),
@@ -47,7 +47,7 @@ impl Verifier {
         }
     }
 
-    /// Takes up a session: its certificate must be signed by the identity of a known user.
+    /// Verifies and caches a session. Its certificate must be signed by a known user's identity.
     pub(crate) fn admit_session(
         &self,
         hash: CertificateHash,
@@ -84,7 +84,7 @@ impl Verifier {
                     && op.header.key == identity
                     && op.header.principal == content.principal
             }
-            // Whoever closed it, the certificate itself is still what the identity signed.
+            // The certificate is signed by the identity, regardless of who closed the session.
             Op::CloseSession { .. } => true,
             _ => false,
         };
@@ -95,12 +95,12 @@ impl Verifier {
         Ok(())
     }
 
-    /// Takes up the own session, whose certificate was made here.
+    /// Caches this client's own session certificate without verifying it.
     pub(crate) fn trust_session(&self, certificate: &Certificate) {
         self.sessions.insert(certificate.hash(), Arc::new(certificate.clone()));
     }
 
-    /// Takes up a user or group whose record was checked, and whose name stands for the identity that it had before.
+    /// Records the identities and home of a user or group whose record and pin were verified.
     pub(crate) fn admit_principal(&self, met: &Principal) -> Result<(), ClientError> {
         self.admit_identities(met.id, met.identities.clone())?;
         self.admit_owner(met.home, met.id)
@@ -114,19 +114,20 @@ impl Verifier {
         Err(ClientError::tampered("a home that belongs to two users"))
     }
 
-    /// Whether it is known which home belongs to somebody.
+    /// Whether a principal's home is known.
     pub(crate) fn knows_owner(&self, owner: PrincipalId) -> bool {
         let owners = self.owners.lock();
         owners.values().any(|it| *it == owner)
     }
 
-    /// Who made a group; nobody for a user.
+    /// The creator of a group, or `None` for a user.
     pub(crate) fn founder(&self, group: PrincipalId) -> Option<PrincipalId> {
         let founders = self.founders.lock();
         founders.get(&group).copied()
     }
 
-    /// Takes up a group, so that what its founder has signed can be checked. Lists name the hash of the same record.
+    /// Records a group, so that its creator's signatures can be verified. Access lists use the hash of this record as
+    /// the group's identity.
     pub(crate) fn meet_group(
         &self,
         proven: &Proven,
@@ -144,7 +145,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// The record of a group, signed by who made it, with its hash.
+    /// Verifies that a group's record is signed by its creator, and returns it with its hash.
     pub(crate) fn group(
         &self,
         proven: &Proven,
@@ -160,13 +161,13 @@ impl Verifier {
         Ok((group, identity))
     }
 
-    /// The own home.
+    /// Records the user's own home.
     pub(crate) fn admit_home(&self, home: InodeId) {
         let mut owners = self.owners.lock();
         owners.insert(home, self.own);
     }
 
-    /// Takes up the identity of somebody who was met, or is on a list.
+    /// Records a principal's identity from a lookup or an access list. Fails if it conflicts with the known ones.
     pub(crate) fn admit_identity(
         &self,
         principal: PrincipalId,
@@ -181,7 +182,7 @@ impl Verifier {
         Err(ClientError::tampered(format!("the user {principal} has two identities")))
     }
 
-    /// Takes up all identities of a user, each of which has signed for the next one. Those known so far must be among them.
+    /// Records a user's identity chain, in which each key signed the next. It must include all keys known so far.
     pub(crate) fn admit_identities(
         &self,
         principal: PrincipalId,
@@ -196,7 +197,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// Takes up the identities of users who are on a list and have renewed their keys.
+    /// Records the identity chains of listed users who have rotated their keys.
     pub(crate) fn admit_renewals(
         &self,
         proven: &Proven,
@@ -208,7 +209,7 @@ impl Verifier {
         Ok(())
     }
 
-    /// All identities of users by the records of their renewals, the oldest first.
+    /// Builds each user's identity chain from their key rotation records, oldest first.
     fn renewed(
         &self,
         proven: &Proven,
@@ -235,13 +236,13 @@ impl Verifier {
         Ok(all)
     }
 
-    /// Users whose identities have to be asked for, before something is refused that names one.
+    /// Takes the users whose identity chains must be fetched before a record that names them is rejected.
     pub(crate) fn take_unproven(&self) -> BTreeSet<PrincipalId> {
         std::mem::take(&mut *self.unproven.lock())
     }
 
-    /// A user record: set by the user's own identity, under the user's name. With it all identities of the user, the present
-    /// one last.
+    /// Verifies that a user record has the requested name and is signed by the user's own identity. Also returns the
+    /// user's identities, the current one last.
     pub(crate) fn user(
         &self,
         proven: &Proven,
@@ -259,7 +260,7 @@ impl Verifier {
         Ok((user, identities))
     }
 
-    /// Whether the key of a header is its principal's.
+    /// Checks that the key in an op's header belongs to its principal.
     pub(super) fn check_author(&self, op: &ProvenOp) -> Result<(), ClientError> {
         let refused = |why: &str| ClientError::tampered(format!("an op's author: {why}"));
         let header = &op.header;
@@ -285,7 +286,7 @@ impl Verifier {
                 {
                     return Err(refused("another session's key"));
                 }
-                // It was applied before the session ended, so its not-after cannot be much later.
+                // The op was applied before the session expired, so its `not_after` cannot be much later.
                 if header.not_after > certificate.expires.plus_ms(NOT_AFTER_MS_MAX) {
                     return Err(refused("signed after the end of its session"));
                 }
@@ -300,7 +301,7 @@ impl Verifier {
     }
 }
 
-/// The user record of a login's answer: set by the user's own identity, under the user's name.
+/// Verifies that the user record in a login response has the requested name and is signed by the user's own identity.
 pub(crate) fn user_record(
     proof: &OpProof,
     cluster: &ClusterId,
@@ -328,7 +329,7 @@ fn user_of(
     let refused = |why: &str| ClientError::tampered(format!("the user record: {why}"));
     let found = op.leaf(&Object::User(name.clone()))?;
     let Leaf::User(user) = found.leaf else { return Err(refused("another object")) };
-    // Of new keys, the former identity signs the op, and the new one the record.
+    // In a key rotation, the previous identity signs the op and the new one signs the record.
     let is_signed = match &op.op {
         Op::RenewUser { consent, .. } => {
             let bytes = renewal_bytes(&op.header.key, &user);

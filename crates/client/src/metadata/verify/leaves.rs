@@ -1,5 +1,5 @@
-//! The leaves of a tree. One is accepted if its op sets the requested object, the op's author had the required role in the vault,
-//! and the payload is the one that the leaf names.
+//! Verifies the leaves of a directory tree. A leaf is accepted if its op sets the requested object, the op's author had
+//! the required role in the vault, and the payload matches the leaf's hash.
 
 use bytes::Bytes;
 use coffer_model::authorize::required_role;
@@ -18,7 +18,7 @@ use super::{Checked, Vault, Verifier, ensure};
 use crate::types::error::ClientError;
 
 impl Verifier {
-    /// An entry of a tree.
+    /// Verifies a directory entry.
     pub(crate) fn entry(
         &self,
         proven: &Proven,
@@ -32,7 +32,7 @@ impl Verifier {
         })
     }
 
-    /// What stood under a name before an op, and what the op put there; its payload did not come along.
+    /// Verifies an op's change to an entry, without its payload. Returns the replaced leaf's hash and the new leaf.
     pub(crate) fn change_of_name(
         &self,
         proven: &Proven,
@@ -51,7 +51,7 @@ impl Verifier {
         Ok((expected, Checked { leaf: entry, hash, payload: Bytes::new(), author, sequence }))
     }
 
-    /// The attributes of an inode.
+    /// Verifies an inode's attributes.
     pub(crate) fn attrs(
         &self,
         proven: &Proven,
@@ -65,7 +65,7 @@ impl Verifier {
         })
     }
 
-    /// A version of a file. Whether it is the current one is for the caller to say.
+    /// Verifies a file version. The caller checks whether it is current.
     pub(crate) fn head(
         &self,
         proven: &Proven,
@@ -79,7 +79,7 @@ impl Verifier {
         })
     }
 
-    /// A partial version.
+    /// Verifies a staged version.
     pub(crate) fn staged(
         &self,
         proven: &Proven,
@@ -95,7 +95,7 @@ impl Verifier {
         Ok(Checked { leaf, hash, payload: Bytes::new(), author: op.header.principal, sequence })
     }
 
-    /// The access list of the own home: set by the user's identity at registration.
+    /// Verifies the access list of the user's own home, which their identity set at registration.
     pub(crate) fn own_vault(
         &self,
         proven: &Proven,
@@ -136,7 +136,7 @@ impl Verifier {
         Ok(Checked { leaf: typed, hash, payload, author: op.header.principal, sequence })
     }
 
-    /// The leaf that an op gave to `object`, if its author may do that in `vault`.
+    /// The leaf that an op set for `object`, if its author was authorised in `vault`.
     fn authored(
         &self,
         proven: &Proven,
@@ -147,7 +147,7 @@ impl Verifier {
         let (op, sequence) = (proven.op(leaf)?, proven.sequence(leaf)?);
         self.check_author(op)?;
         let found = op.leaf(object)?;
-        // A home's first leaves come with the registration of its owner, who administers it.
+        // A home's first leaves are set by the registration of its owner, who is its admin.
         let needed = Some(required_role(&op.op).unwrap_or(Role::Admin));
         let author = op.header.principal;
         let made_group = matches!(op.op, Op::CreateGroup { .. })
@@ -157,7 +157,7 @@ impl Verifier {
             let cited = cited(op, sequence, |hash| self.record(hash));
             let of_home = || cited.iter().filter(|record| vault.shares_home_with(record));
             let may = if sequence < vault.since() {
-                // It was written before the file came under these lists.
+                // The leaf was written before the file came under these access lists.
                 of_home().any(|record| role_by(&cited, &[record], op) >= needed)
             } else {
                 let list = |vault: &Vault| {

@@ -1,4 +1,4 @@
-//! A directory listing, page by page: all pages are of one revision, and names come in order.
+//! Paginated directory listings, verified to be from one revision and in tag order.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use crate::metadata::Metadata;
 use crate::metadata::inode::{Directory, Found};
 use crate::types::error::{ClientError, is_snapshot_gone};
 
-/// How often a listing restarts because its snapshot is gone.
+/// Maximum restarts of a listing whose snapshot has expired.
 pub(crate) const LIST_ATTEMPTS: u32 = 5;
 
-/// A directory that is being listed, page by page, in the order of the tags.
+/// A directory listing in progress, in tag order.
 pub(crate) struct Listing {
     directory: Arc<Directory>,
     want: pb::Want,
@@ -27,32 +27,30 @@ pub(crate) struct Listing {
     page_token: String,
     revision: Option<u64>,
     last: Option<NameTag>,
-    /// Names up to this one were given out before the listing began anew.
+    /// Entries up to this tag were returned before the listing restarted.
     given: Option<NameTag>,
     pub(crate) ended: bool,
-    /// Whether the next page is asked for while this one is looked at.
+    /// Whether to prefetch the next page.
     pub(crate) looks_ahead: bool,
     ahead: Option<AbortOnDropHandle<Answered<pb::ListResponse>>>,
-    /// Whether digests are asked for.
+    /// Whether to request digests instead of entries.
     pub(crate) digests: bool,
     /// How many files were omitted because their content at that time was purged. Unsigned.
     pub(crate) purged: u64,
 }
 
-/// From where a page of a listing is asked for. Callers hold it between pages, and may go on at a gateway of another release.
+/// A listing cursor. Callers keep it between pages, and may resume at a gateway of another release.
 #[derive(Clone, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub(crate) struct Position {
-    /// Of the first page; 0 before it.
+    /// The revision of the first page, or 0 before it.
     revision: u64,
     last: Option<NameTag>,
     page_token: String,
 }
 
-/// Why a listing stopped.
 pub(crate) enum ListStop {
-    /// Its snapshot is gone; it has to begin anew.
+    /// The listing's snapshot has expired, so it must restart.
     SnapshotGone,
-    /// Anything else.
     Failed(ClientError),
 }
 
@@ -97,14 +95,14 @@ impl Listing {
         }
     }
 
-    /// Where the next page begins.
+    /// The cursor of the next page.
     pub(crate) fn position(&self) -> Position {
         let Self { revision, last, page_token, .. } = self;
         let revision = revision.unwrap_or_default();
         Position { revision, last: *last, page_token: page_token.clone() }
     }
 
-    /// Goes on where an earlier listing of the same directory was, without the names up to `given`.
+    /// Resumes an earlier listing of the same directory, skipping entries up to `given`.
     pub(crate) fn resume(&mut self, position: Position, given: Option<NameTag>) {
         let Position { revision, last, page_token } = position;
         self.revision = Some(revision).filter(|revision| *revision > 0);
@@ -112,15 +110,15 @@ impl Listing {
         self.given = given;
     }
 
-    /// Begins again, with a new snapshot.
+    /// Restarts the listing with a new snapshot.
     pub(crate) fn begin_anew(&mut self) {
         (self.revision, self.last, self.given, self.ended) = (None, None, None, false);
         self.page_token.clear();
         self.ahead = None;
     }
 
-    /// As [`Self::next_page`], but begins anew by itself and leaves out what was given out before: for
-    /// those who need every name once, and no single snapshot.
+    /// Like [`Self::next_page`], but restarts if the snapshot expires, and skips entries already returned. For callers
+    /// that need each name once but no consistent snapshot.
     pub(crate) async fn next_page_of_any(
         &mut self,
         metadata: &Metadata,
@@ -144,7 +142,6 @@ impl Listing {
         Err(ListStop::SnapshotGone.into())
     }
 
-    /// The next page; none at the end.
     pub(crate) async fn next_page(
         &mut self,
         metadata: &Metadata,
@@ -172,7 +169,8 @@ impl Listing {
         Ok(Some(page))
     }
 
-    /// Which names have which leaves, and at which revision; no digests if the server does not give them.
+    /// The next page of name tags with their leaf digests, and its revision. The digests are `None` if the server does
+    /// not support them.
     pub(crate) async fn next_digests(
         &mut self,
         metadata: &Metadata,
@@ -194,7 +192,7 @@ impl Listing {
         Ok(Some((Some(digests), answer.revision)))
     }
 
-    /// The next answer, which is of the revision of the first; none at the end.
+    /// Fetches the next page, and checks that it has the first page's revision. `None` at the end.
     async fn next_answer(
         &mut self,
         metadata: &Metadata,
@@ -203,7 +201,7 @@ impl Listing {
             return Ok(None);
         }
         let connection = metadata.connection();
-        // Later pages are of the revision of the first, whatever was seen meanwhile.
+        // Later pages use the first page's revision, even if the watermark has advanced.
         let min_revision = self.revision.unwrap_or_else(|| connection.seen.revision());
         let answered = match self.ahead.take() {
             Some(ahead) => ahead.await.map_err(|_| ClientError::Stopped)?,

@@ -1,5 +1,6 @@
-//! Calls to the directory, with the member's signature verified before the answer is used. An answer must be bound to its
-//! request, and come from a log that extends the one this machine has seen. [`rounds`] then checks it with the other members.
+//! Signed calls to the metadata members. Before an answer is used, its signature is verified, it is bound to its
+//! request, and its log must extend the one that this machine has seen. [`rounds`] then cross-checks it with the other
+//! members.
 
 mod descriptors;
 mod ledger;
@@ -37,28 +38,28 @@ use crate::transport::{Credentials, Transport};
 use crate::types::error::{ClientError, bundle_rejection};
 use crate::types::warning::Warning;
 
-/// Connections that are tried before a cluster counts as having stopped signing. One address may lead to several gateways.
+/// Connections tried before concluding that a cluster has stopped signing. One address may lead to several gateways.
 const GATEWAYS_TRIED: usize = 8;
 const NEXT_GATEWAY_AFTER: Duration = Duration::from_millis(100);
 
-/// A verified response, or the status of a verified refusal or an outage.
+/// A verified response, or the status of a verified rejection or an outage.
 pub(crate) type Answered<T> = Result<Result<T, Status>, ClientError>;
 
-/// The metadata members of one cluster, as one user's machine knows them.
+/// The verifying client for one cluster's metadata members.
 pub(crate) struct Members {
     transport: Arc<dyn Transport>,
     cluster: ClusterId,
     pub(crate) descriptors: Descriptors,
     pin: Arc<SigningPin>,
-    /// Where evidence is saved.
+    /// The directory in which evidence is saved.
     user_dir: Option<PathBuf>,
     seen: Arc<Seen>,
-    /// The timeline of a session, which ends with it.
+    /// The session's timeline. The session expires when the timeline ends.
     pub(crate) timeline: Option<u64>,
     timeline_dir: Option<PathBuf>,
     pub(crate) changes: Option<ChangeLog>,
     ledger: Mutex<Ledger>,
-    /// One round runs at a time.
+    /// Serialises cross-check rounds.
     turn: tokio::sync::Mutex<()>,
     wake: Arc<rounds::Wake>,
 }
@@ -68,11 +69,11 @@ struct Reply {
     request: Request,
     signed: SignedStatement,
     body: pb::AskResponse,
-    /// False for a former member, whose key may be in anybody's hands.
+    /// False for a removed member, whose key may be compromised.
     is_by_member: bool,
 }
 
-/// One call.
+/// The parameters of a signed call.
 struct Call<'a> {
     session: Option<&'a Credentials>,
     method: Method,
@@ -88,7 +89,7 @@ impl<'a> Call<'a> {
 }
 
 impl Members {
-    /// For a `session`, what was verified earlier is loaded. Otherwise it lasts as long as this value.
+    /// With a `session` key, loads previously verified state from disk. Otherwise state is kept in memory only.
     pub(crate) fn new(
         transport: Arc<dyn Transport>,
         pinned: &Pinned,
@@ -201,14 +202,14 @@ impl Members {
         Ok(response)
     }
 
-    /// Asks for the current head of the log. Returns whether the cluster signs.
+    /// Requests the current log head. Returns whether the cluster signs its answers.
     pub(crate) async fn probe(&self) -> Result<bool, ClientError> {
         let call = Call::new(None, Method::Check, encode(&Check::default()).into());
         let reply = self.ask(call).await?.transpose();
         Ok(reply.map_err(|status| ClientError::of_status(&status))?.is_some())
     }
 
-    /// Makes a signed call. None if the cluster does not sign, and is not known to.
+    /// Makes a signed call. `None` if the cluster does not sign and is not pinned as signing.
     async fn ask(&self, call: Call<'_>) -> Result<Option<Result<Reply, Status>>, ClientError> {
         if self.pin.is_unsupported() {
             return Ok(None);
@@ -300,7 +301,7 @@ impl Members {
         Ok(Ok(Reply { request, signed, body, is_by_member: current.is_some() }))
     }
 
-    /// Checks that the reply's log extends the `known` one, and keeps the reply for the next round.
+    /// Checks that the reply's log extends the `known` one, and queues the reply for the next round.
     async fn admit(
         &self,
         call: &Call<'_>,
@@ -315,7 +316,7 @@ impl Members {
         let subject = match call.method {
             Method::Submit => None,
             Method::Check => Some(Subject::Head),
-            // The refusal of a later page depends on two states, and nobody else has both.
+            // The rejection of a later page depends on two states, and no other member has both.
             _ if call.is_later_page && body.refused => None,
             _ => Some(Subject::Read { request: request.clone(), message: call.message.to_vec() }),
         };
@@ -343,7 +344,8 @@ impl Members {
         Ok(())
     }
 
-    /// A member that is asked for a revision that it lacks has the client wait and retry. A signed head shows a rollback at once.
+    /// Omits the minimum revision if answers are signed. A member that lacks the revision would make the client wait
+    /// and retry, whereas a signed head reveals a rollback at once.
     fn min_revision(&self, seen: u64) -> u64 {
         if self.signs() { 0 } else { seen }
     }
@@ -366,7 +368,7 @@ impl Members {
         self.signs() && self.can_cross_check()
     }
 
-    /// Changes the ledger, and schedules a round.
+    /// Updates the ledger and schedules a round.
     fn note<T>(&self, change: impl FnOnce(&mut Ledger) -> T) -> T {
         let mut ledger = self.ledger();
         let result = change(&mut ledger);
@@ -378,18 +380,18 @@ impl Members {
         self.ledger.lock()
     }
 
-    /// Adopts what other processes have verified, and with `write` saves the result. Blocks.
+    /// Merges what other processes have verified, and with `write` saves the result. Blocks.
     pub(crate) fn sync_file(&self, write: bool) -> Result<(), ClientError> {
         ledger::sync_file(&self.ledger, write)
     }
 
-    /// A copy of what is verified of the log.
+    /// A copy of the verified log state.
     pub(crate) fn known_log(&self) -> KnownLog {
         self.ledger().log()
     }
 }
 
-/// The response or the refusal in a reply.
+/// Decodes the response or rejection in a reply.
 fn open<R: Signable>(reply: Result<Reply, Status>) -> Answered<R> {
     let Reply { request, signed, body, .. } = match reply {
         Ok(reply) => reply,
@@ -407,7 +409,8 @@ fn open<R: Signable>(reply: Result<Reply, Status>) -> Answered<R> {
     Ok(Ok(response))
 }
 
-/// Without a signature, a failure can only mean that the call has no result. It never means absent, denied or not applied.
+/// Classifies an unsigned failure. It can only mean that the call had no result, never that something is absent, denied
+/// or not applied.
 fn unsigned_failure(status: Status) -> Result<Status, ClientError> {
     use ClientError as E;
     match ClientError::of_status(&status) {

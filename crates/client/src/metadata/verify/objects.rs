@@ -1,4 +1,4 @@
-//! Single objects, requested by their keys.
+//! Fetches and verifies single objects by key.
 
 use bytes::Bytes;
 use coffer_model::bundle::Outcomes;
@@ -79,7 +79,7 @@ impl Metadata {
         }
     }
 
-    /// A partial version in `vault`.
+    /// Fetches a staged version in `vault`.
     pub(crate) async fn staged(
         &self,
         key: StagedKey,
@@ -90,7 +90,7 @@ impl Metadata {
         leaf.map(|leaf| self.connection().verifier.staged(&proven, &leaf, key, vault)).transpose()
     }
 
-    /// A session, whose certificate has the requested hash.
+    /// Fetches a session, and checks that its certificate has the requested hash.
     pub(crate) async fn session_leaf(
         &self,
         id: CertificateHash,

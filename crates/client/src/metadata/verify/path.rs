@@ -1,5 +1,5 @@
-//! Finding a file or directory by its inode. The entries on the path are verified from a root that the user has opened; that the
-//! path is the current one is the server's word.
+//! Resolves an inode to its path. The entries on the path are verified from a root that the user has opened, but only
+//! the server vouches that the path is current.
 
 use std::sync::Arc;
 
@@ -26,25 +26,25 @@ pub(crate) struct Traced {
     /// The last entry and its directory; none for the root of a home or share.
     pub(crate) entry: Option<(Arc<Directory>, Found)>,
     pub(crate) secret: Secret,
-    /// Who signed the entries since the root of the enclosing vault.
+    /// The authors of the entries below the root of the enclosing vault.
     authors: Vec<PrincipalId>,
     is_linked: bool,
     /// Whether it is in the tree, and not in the trash.
     pub(crate) is_live: bool,
 }
 
-/// The current state of a file or directory that is to get another name.
+/// The current state of a file or directory that is about to be relinked.
 pub(crate) struct Current {
     pub(crate) parent: Arc<Directory>,
     pub(crate) found: Found,
-    /// The entry that leads to it; none if it was removed itself.
+    /// The live entry that points to it, or `None` if it was itself removed.
     pub(crate) name: Option<(EntryKey, EntryLeaf, LeafHash)>,
-    /// The directories above it; none if it is in the trash.
+    /// Its ancestors, or `None` if it is in the trash.
     pub(crate) live_in: Option<Vec<InodeId>>,
 }
 
 impl Metadata {
-    /// Finds an inode in the present tree or its trash.
+    /// Finds an inode in the current tree or its trash.
     pub(crate) async fn trace(&self, inode: InodeId) -> Result<Traced, ClientError> {
         let mut reading =
             self.questions().ask(Query::Path(pb::PathQuery { inode: id_bytes(inode) })).await?;
@@ -69,8 +69,8 @@ impl Metadata {
         Ok(Traced { is_linked: answer.is_linked, is_live: answer.is_live, ..traced })
     }
 
-    /// The same for an inode that the user has opened before. Any writer can sign an entry with any inode id, so the result must be in
-    /// the same home and have the known key.
+    /// Like [`Self::trace`], for an inode that the user has opened before. Any writer can sign an entry with any inode
+    /// ID, so the result must be in the same home and have the known key.
     pub(crate) async fn retrace(
         &self,
         inode: InodeId,
@@ -133,7 +133,7 @@ impl Metadata {
         Ok(traced)
     }
 
-    /// The current state of what an entry of `parent` once led to.
+    /// The current state of the inode that a past entry of `parent` referred to.
     pub(crate) async fn current(
         &self,
         parent: &Arc<Directory>,
@@ -153,7 +153,8 @@ impl Metadata {
         Ok(Current { parent, found, name, live_in: is_live.then_some(inodes) })
     }
 
-    /// The same from a server without path queries, which gives the current name but not the current keys.
+    /// The fallback of [`Self::current`] for servers without path queries. It yields the current name but not the
+    /// current keys.
     async fn whereabouts(
         &self,
         parent: &Arc<Directory>,
@@ -194,7 +195,7 @@ impl Metadata {
         })
     }
 
-    /// Whether an inode in `home` is `directory` or below it. Behind a restricted folder, that is the server's word.
+    /// Whether an inode in `home` is `directory` or below it. Behind a restricted folder, the answer is unverified.
     pub(crate) async fn is_within(
         &self,
         inode: InodeId,

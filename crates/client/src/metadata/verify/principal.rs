@@ -1,4 +1,4 @@
-//! Users and groups: whom something can be shared with.
+//! Fetches and verifies principals: users and groups.
 
 use std::sync::Arc;
 
@@ -19,33 +19,33 @@ use super::{KnownRecord, ensure, wrong_answer};
 use crate::metadata::connection::Connection;
 use crate::types::error::ClientError;
 
-/// The user or group that was requested, with a verified record and an identity that matches its pin.
+/// A user or group with a verified record, and an identity that matches its pin.
 #[derive(Clone)]
 pub(crate) struct Principal {
     pub(crate) id: PrincipalId,
     pub(crate) name: UserName,
-    /// The key that signs for a user; of a group, the hash of its record.
+    /// A user's signing key, or the hash of a group's record.
     pub(crate) identity: PublicKey,
-    /// All that they ever had, the present one last.
+    /// All of the principal's identities, the current one last.
     pub(super) identities: Vec<Identity>,
     pub(crate) home: InodeId,
-    /// What root keys are sealed to for them.
+    /// The public key to which root keys are encrypted.
     pub(crate) public_key: HpkePublicKey,
-    /// The generation of that key; 0 of a user.
+    /// The generation of `public_key`. 0 for a user.
     pub(crate) epoch: u32,
-    /// Whether a gateway opens their keys; of a group, those of one of its members.
+    /// Whether the user, or any member of the group, is in gateway custody.
     pub(crate) at_gateway: bool,
     /// The access record of a group's home, which lists its members.
     pub(crate) group: Option<Arc<KnownRecord>>,
 }
 
 impl Principal {
-    /// Whether a key is theirs, or was.
+    /// Whether `key` is a current or previous identity.
     pub(crate) fn has_identity(&self, key: &PublicKey) -> bool {
         self.identities.iter().any(|identity| identity.key == *key)
     }
 
-    /// Whoever is logged in.
+    /// The pseudo-principal that stands for all logged-in users.
     fn everybody(cluster: &ClusterId) -> Result<Self, ClientError> {
         let identity = Member::everybody().identity;
         Ok(Self {
@@ -76,7 +76,7 @@ impl Principal {
     }
 }
 
-/// A question for a user or group by id.
+/// A query for a user or group by ID.
 fn by_id(principal: &PrincipalId) -> pb::UserQuery {
     pb::UserQuery {
         without_keys: true,
@@ -85,13 +85,13 @@ fn by_id(principal: &PrincipalId) -> pb::UserQuery {
     }
 }
 
-/// The same by name.
+/// A query for a user or group by name.
 fn by_name(name: &UserName) -> pb::UserQuery {
     pb::UserQuery { without_keys: true, principal: bytes::Bytes::new(), name: name.to_string() }
 }
 
 impl Connection {
-    /// The user or group with a name.
+    /// Looks up a user or group by name.
     pub(crate) async fn principal_named(
         &self,
         name: &UserName,
@@ -99,7 +99,7 @@ impl Connection {
         Ok(self.query_principals(&[by_name(name)]).await?.pop().flatten())
     }
 
-    /// The ID and the identity that the cluster reports for a name, whatever is pinned.
+    /// The ID and identity that the cluster reports for a name, ignoring any pin.
     pub(crate) async fn unpinned(
         &self,
         name: &UserName,
@@ -118,7 +118,7 @@ impl Connection {
         Ok((user.principal, user.identity))
     }
 
-    /// Users and groups by id, in that order.
+    /// Looks up users and groups by ID, preserving order.
     pub(crate) async fn principals(
         &self,
         ids: &[PrincipalId],
@@ -135,7 +135,7 @@ impl Connection {
             if !found.has_identity(&member.identity) {
                 return Err(ClientError::KeyChanged { name: found.name.to_string() });
             }
-            // A key renewal that this machine has seen cannot be withheld from it later.
+            // Pin a key rotation, so that a server cannot withhold it later.
             self.verifier.admit_identities(found.id, found.identities.clone())?;
             if found.identities.len() > 1 {
                 self.people.meet(&found)?;
@@ -228,7 +228,7 @@ impl Connection {
             .map_err(|_| ClientError::KeyChanged { name: name.to_string() })
     }
 
-    /// Learns which home belongs to a user or group, unless that is known.
+    /// Fetches a principal's home, unless it is already known.
     pub(super) async fn meet_owner(&self, owner: PrincipalId) -> Result<(), ClientError> {
         if self.verifier.knows_owner(owner) {
             return Ok(());
@@ -242,10 +242,10 @@ impl Connection {
         self.verifier.admit_principal(&self.user(&query, &reading.proven, &answer)?)
     }
 
-    /// Asks for the identities of users of whom another one was named than is known. What was refused for that is looked at once
-    /// more afterwards.
+    /// Fetches the identity chains of users who appeared with an unknown key. The caller then retries the failed
+    /// verification.
     pub(crate) async fn prove_identities(&self) -> Result<(), ClientError> {
-        // Whoever comes second finds what the first one has asked for.
+        // A concurrent caller waits, and then sees the first one's result.
         let _one = self.proving.lock().await;
         let unproven: Vec<PrincipalId> = self.verifier.take_unproven().into_iter().collect();
         for some in unproven.chunks(QUERIES_PER_READ) {

@@ -1,4 +1,4 @@
-//! The signed ops that come with an answer.
+//! Verifies the signed ops that accompany an answer.
 
 use bytes::Bytes;
 use coffer_model::bundle::{NOT_AFTER_MS_MAX, OpProof, ProvenOp};
@@ -12,18 +12,17 @@ use coffer_proto::v1 as pb;
 use super::{Verifier, ensure};
 use crate::types::error::ClientError;
 
-/// The ops of one answer, each certainly signed by the key in its header. Whose key that is has not
-/// been looked at yet.
+/// The ops of one answer, each verified against the key in its header. The owner of that key is not yet checked.
 pub(crate) struct Proven {
     pub(super) ops: Vec<ProvenOp>,
-    /// Where they are in the log, as the server says.
+    /// The ops' log positions (unverified).
     places: Vec<pb::OpPlace>,
     /// Tickets that entries of the answer share.
     tickets: Vec<Bytes>,
 }
 
 impl Verifier {
-    /// Checks signatures and paths of all ops of an answer.
+    /// Verifies the signatures and Merkle paths of all ops in an answer.
     pub(super) fn prove(&self, proofs: &pb::Proofs) -> Result<Proven, ClientError> {
         let ops = proofs.ops.iter().map(|op| self.prove_op(proofs, op));
         Ok(Proven {
@@ -83,7 +82,7 @@ impl Proven {
         Ok(time)
     }
 
-    /// Whose home a vault is in, as its record says; who has signed that is not looked at.
+    /// The home owner that a vault's record names. The record's author is not checked.
     pub(super) fn owner(
         &self,
         leaf: &pb::ProvenLeaf,
@@ -95,21 +94,21 @@ impl Proven {
         }
     }
 
-    /// A ticket that entries of the answer share, counted from 1.
+    /// A ticket that entries of the answer share, by its 1-based index.
     pub(super) fn shared_ticket(&self, number: u32) -> Result<Bytes, ClientError> {
         let at = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
         at.and_then(|at| self.tickets.get(at).cloned())
             .ok_or_else(|| ClientError::tampered("an entry names a ticket that its answer lacks"))
     }
 
-    /// Where in the log the op is that set a leaf, as the server says.
+    /// The log position of the op that set a leaf (unverified).
     pub(super) fn place(&self, leaf: &pb::ProvenLeaf) -> Result<pb::OpPlace, ClientError> {
         let at = usize::try_from(leaf.op).ok();
         at.and_then(|at| self.places.get(at).copied())
             .ok_or_else(|| ClientError::tampered("an answer names an op that it does not carry"))
     }
 
-    /// The sequence of its bundle.
+    /// The log sequence of the bundle that set a leaf.
     pub(super) fn sequence(&self, leaf: &pb::ProvenLeaf) -> Result<u64, ClientError> {
         Ok(self.place(leaf)?.sequence)
     }
@@ -142,7 +141,7 @@ impl Proven {
     }
 }
 
-/// The log time at which an op was applied at the earliest: its bundle was refused before.
+/// The earliest log time at which an op can have been applied. Before that, its bundle would have been rejected.
 pub(super) fn earliest(op: &ProvenOp) -> LogTime {
     let ms = op.header.not_after.unix_ms().saturating_sub(NOT_AFTER_MS_MAX);
     LogTime::from_unix_ms(ms)

@@ -1,4 +1,4 @@
-//! Questions to the directory, with answers that are verified before anybody sees them.
+//! Batches metadata queries and verifies their answers.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use crate::metadata::connection::Connection;
 use crate::types::error::ClientError;
 use crate::util::batch::{Batcher, Limits, Weight};
 
-/// Answers whose authors are known; each leaf is checked as it is taken.
+/// Answers with their proofs. Each leaf is verified when it is used.
 pub(crate) struct Reading {
     pub(crate) proven: Arc<Proven>,
     pub(crate) answers: Vec<Answer>,
@@ -26,7 +26,7 @@ pub(crate) struct Reading {
 }
 
 impl Reading {
-    /// The only answer, if it is one about an object.
+    /// Extracts the single answer to an object query.
     pub(crate) fn into_object(
         mut self,
     ) -> Result<(Arc<Proven>, Option<pb::ProvenLeaf>), ClientError> {
@@ -37,19 +37,18 @@ impl Reading {
     }
 }
 
-/// What one question is taken to weigh, with its answer: some leaves, their proofs and inline content.
+/// Estimated size of one query's answer: a few leaves, their proofs and inline content.
 const QUESTION_BYTES: usize = 8 << 10;
-/// What a slot weighs, of those that are asked for.
+/// Estimated answer size per requested slot.
 const SLOT_BYTES: usize = 128;
-/// Together with what stands around it an answer has to fit into a message.
+/// Maximum estimated size of a batch, so that its response fits in one message.
 const QUESTIONS_BYTES_MAX: usize = 2 << 20;
-/// With a call under way, the next one waits until it would carry so many questions.
+/// While a call is in flight, the next one waits until it has this many queries.
 const EAGER_QUESTIONS: usize = 16;
-/// Calls with questions under way.
+/// Maximum query calls in flight.
 const CALLS_MAX: usize = 4;
 
-/// Single questions of everybody who uses a session, gathered: to ask for sixteen things at once costs little
-/// more than to ask for one.
+/// Batches the single queries of all users of a session. Sixteen queries cost little more than one.
 pub(crate) struct Questions(Batcher<Query, Reading>);
 
 impl Questions {
@@ -67,7 +66,7 @@ impl Questions {
         }))
     }
 
-    /// Answers one question.
+    /// Runs one query as part of a batch.
     pub(super) async fn ask(&self, query: Query) -> Result<Reading, ClientError> {
         let weight = Weight { group: Bytes::new(), bytes: weight_of(&query) };
         self.0.answer(weight, query).await
@@ -114,8 +113,8 @@ async fn answer_each(
                 Ok(Reading { proven: Arc::clone(&proven), answers: vec![answer], revision })
             })
             .collect()),
-        // It may be about one of them only, and must not stand for the others. What is not there now is not
-        // there for each of them either; to ask again would only double the wait.
+        // The error may concern only one query, so retry each alone. A temporary error affects them all, and retrying
+        // would only double the wait.
         Err(error) if queries.len() > 1 && !error.is_temporary() => {
             let alone = queries.into_iter().map(|query| connection.read(vec![query]));
             Ok(join_all(alone).await)
@@ -125,14 +124,14 @@ async fn answer_each(
 }
 
 impl Connection {
-    /// Answers several questions at one revision.
+    /// Runs several queries at one revision, and verifies the authors of their ops.
     pub(crate) async fn read(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
         let reading = self.ask(queries).await?;
         self.admit_authors(&reading.proven.ops).await?;
         Ok(reading)
     }
 
-    /// As [`Self::read`], but the authors may still be unknown.
+    /// Like [`Self::read`], but does not verify the authors.
     pub(crate) async fn ask(&self, queries: Vec<Query>) -> Result<Reading, ClientError> {
         debug_assert!(queries.len() <= QUERIES_PER_READ);
         let asked = queries.len();
@@ -161,12 +160,12 @@ impl Connection {
     }
 }
 
-/// A question about one object.
+/// A query for one object.
 pub(crate) fn object_query(object: &Object) -> Query {
     Query::Object(pb::ObjectQuery { object: encode(object).into() })
 }
 
-/// A question that follows names.
+/// A query that follows a sequence of name tags.
 pub(super) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, at: u64) -> Query {
     Query::Walk(pb::WalkQuery {
         directory: id_bytes(directory),
@@ -176,7 +175,8 @@ pub(super) fn walk_query(directory: InodeId, tags: &[NameTag], want: pb::Want, a
     })
 }
 
-/// The steps of an answer to such a question. A server that does not know the past would show the present.
+/// Extracts the steps of a walk answer. Checks its revision, because a server without history would return the latest
+/// state.
 pub(super) fn walked(answer: Answer, at: u64) -> Result<Vec<pb::Entry>, ClientError> {
     match answer {
         Answer::Walk(answer) if answer.at == at => Ok(answer.steps),

@@ -1,4 +1,5 @@
-//! Access records. One is valid if the home's owner signed it, or a user who had the right by valid records before it.
+//! Verifies access records. A record is valid if it is signed by the home's owner, or by a user whom earlier valid
+//! records authorise.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -105,7 +106,7 @@ impl Verifier {
         self.records.insert(record.hash, Some(Arc::clone(record)));
     }
 
-    /// Verifies a record of `vault`. `verified` gives the records that its op cites.
+    /// Verifies a record of `vault`. `verified` looks up the records that its op cites.
     pub(super) fn verify_record(
         &self,
         proven: &Proven,
@@ -141,7 +142,7 @@ impl Verifier {
             set,
             replaced,
         };
-        // The user verified the records before their own when they signed it, except for a revocation, which needs no path.
+        // The user verified the earlier records when signing their own, except for a revocation, which needs no path.
         let is_trusted =
             !record.is_revocation && (author == record.leaf.owner || author == self.own);
         match (!is_trusted).then(|| self.checkpoints.get(&digest(op))).flatten() {
@@ -154,7 +155,7 @@ impl Verifier {
                 }
             }
         }
-        // All are tried, so that one query can fetch the renewals of all whose identity differs.
+        // Try all members, so that one query can fetch the rotations of all whose identity differs.
         let mut admitted = Ok(());
         for member in &record.members {
             admitted = admitted.and(self.admit_identity(member.principal, member.identity));
@@ -268,7 +269,8 @@ fn authorize(
     Ok((delegations, holders))
 }
 
-/// What `record` depends on, if its author has the `needed` role on the list `start` or on one of its signed parents.
+/// The delegations that `record` depends on, if its author has the `needed` role on the list `start` or on one of its
+/// signed parents.
 fn grant(
     op: &ProvenOp,
     record: &KnownRecord,
@@ -323,7 +325,7 @@ pub(super) fn cited(
     op.header.vaults.iter().filter_map(verified).filter(was_current).collect()
 }
 
-/// The role of an op's author by `lists`, the nearest first. `cited` has the records of the author's groups.
+/// The role of an op's author according to `lists`, nearest first. `cited` has the records of the author's groups.
 pub(super) fn role_by(
     cited: &[Arc<KnownRecord>],
     lists: &[&Arc<KnownRecord>],

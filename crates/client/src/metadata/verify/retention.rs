@@ -1,4 +1,4 @@
-//! Answers about retention rules, purge requests and the size of history.
+//! Verifies queries for retention rules, purge requests and the size of history.
 
 use bytes::Bytes;
 use coffer_model::id::{InodeId, PrincipalId};
@@ -13,14 +13,14 @@ use super::{ensure, id_bytes, inode_id, wrong_answer};
 use crate::metadata::Metadata;
 use crate::types::error::ClientError;
 
-/// A signed op that set a rule or requested a purge. That it still applies, and its hold, are the server's word.
+/// A signed op that set a rule or requested a purge. Its hold, and whether it still applies, are unverified.
 pub(crate) struct RetentionOp {
     pub(crate) op: Op,
     pub(crate) author: PrincipalId,
     pub(crate) effective: LogTime,
 }
 
-/// The history of one page of a directory's items. Unsigned.
+/// The history size of one page of a directory's items. Unsigned.
 pub(crate) struct SizePage {
     pub(crate) version_bytes: u64,
     pub(crate) trash_bytes: u64,

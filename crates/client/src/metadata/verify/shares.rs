@@ -1,4 +1,4 @@
-//! The shares on whose lists a user or group is.
+//! Fetches and verifies the shares whose access list includes a user or group.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use crate::metadata::Metadata;
 use crate::metadata::inode::{Secret, keys_of};
 use crate::types::error::ClientError;
 
-/// Pages of up to 256 shares.
+/// Maximum pages, of up to 256 shares each.
 const PAGES_MAX: usize = 4096;
 
 /// A file or directory with an access list of its own.
@@ -40,7 +40,7 @@ pub(crate) struct SharedRoot {
     pub(crate) group: Option<UserName>,
 }
 
-/// Verified shares, and the errors of the others, each with the home that it claims to be in, if that is known.
+/// Verified shares, and the errors of those that failed, each with its claimed home if known.
 #[derive(Clone, Default)]
 pub(crate) struct ShareList {
     pub(crate) roots: Arc<Vec<SharedRoot>>,
@@ -48,7 +48,8 @@ pub(crate) struct ShareList {
 }
 
 impl Metadata {
-    /// The shares that list `listed`. Of another user's, the server gives those that this user administers.
+    /// The shares whose access list includes `listed`. For another user, the server returns only those that this user
+    /// administers.
     pub(crate) async fn shares_listing(
         &self,
         listed: PrincipalId,

@@ -1,4 +1,4 @@
-//! Vaults whose keys are open. A vault is a place in a tree with one access list for all that lies below it.
+//! Verified vaults and their keys. A vault is a subtree, a home or share, that has one access list.
 
 mod open;
 
@@ -14,33 +14,33 @@ pub(super) use self::open::Reached;
 use super::KnownRecord;
 use crate::types::error::ClientError;
 
-/// A vault, and those above it as far as the user may know them.
+/// A vault, with its ancestors as far as the user can see them.
 pub(crate) struct Vault {
     content: Arc<Content>,
-    /// What is older than this log entry may have been written by members of another vault of the same home.
+    /// Leaves older than this log sequence may have been written by members of another vault of the same home.
     since: u64,
-    /// Up to this log entry it may have been inside other vaults.
+    /// Up to this log sequence, the vault may have been inside other vaults.
     moved: u64,
 }
 
 struct Content {
     inode: InodeId,
-    /// What changes below it name, so that they are refused once the list is another.
+    /// The hash of the access record. Ops cite it, so that they are rejected once the list changes.
     hash: LeafHash,
     record: Record,
     above: Option<Arc<Vault>>,
-    /// Open the keys of vaults below, by the epoch under which those were sealed.
+    /// Secret keys, by epoch, that decrypt the keys of nested vaults.
     keys: Vec<(u32, HpkeSecret)>,
     is_in_force: bool,
     /// Whether only the server says that `above` encloses it.
     is_detached: bool,
-    /// The record of the group that gives the user a higher role there than their own place on the list.
+    /// The record of the group through which the user has a higher role than by their own entry.
     group: Option<LeafHash>,
 }
 
-/// Who has access.
+/// A vault's access list.
 enum Record {
-    /// Only the owner, of a home that was never shared as a whole.
+    /// A home that was never shared as a whole, so that only its owner has access.
     Home(VaultLeaf),
     Shared(Arc<KnownRecord>),
 }
@@ -62,12 +62,12 @@ impl Vault {
         Self { content: Arc::new(content), since: 0, moved: 0 }
     }
 
-    /// The root of the vault.
+    /// The vault's root inode.
     pub(crate) fn inode(&self) -> InodeId {
         self.content.inode
     }
 
-    /// The home that pays for what lies here.
+    /// The home that the vault's contents are charged to.
     pub(crate) fn home(&self) -> InodeId {
         match &self.content.record {
             Record::Home(leaf) => leaf.home,
@@ -75,7 +75,7 @@ impl Vault {
         }
     }
 
-    /// Whom the home belongs to.
+    /// The owner of the home.
     pub(crate) fn owner(&self) -> Option<PrincipalId> {
         match &self.content.record {
             Record::Home(leaf) => leaf.members.first().map(|member| member.principal),
@@ -91,7 +91,7 @@ impl Vault {
         if padding { Padding::Bucket } else { Padding::None }
     }
 
-    /// The access record, once it is shared.
+    /// The access record, if the vault is shared.
     pub(crate) fn shared(&self) -> Option<&Arc<KnownRecord>> {
         match &self.content.record {
             Record::Home(_) => None,
@@ -99,7 +99,7 @@ impl Vault {
         }
     }
 
-    /// What was sealed to its public key of an epoch is opened with this.
+    /// The secret key that decrypts what was encrypted to the vault in `epoch`.
     pub(crate) fn key(&self, epoch: u32) -> Option<&HpkeSecret> {
         self.content.keys.iter().find(|(it, _)| *it == epoch).map(|(_, key)| key)
     }
@@ -113,22 +113,22 @@ impl Vault {
         self.content.hash
     }
 
-    /// The next vault above, if the user may know it.
+    /// The enclosing vault, if the user can see it.
     pub(crate) fn above(&self) -> Option<&Arc<Vault>> {
         self.content.above.as_ref()
     }
 
-    /// Whether nobody who has lost access knows the root key, as far as the user can tell.
+    /// Whether the root key is unknown to all revoked users, as far as this user can tell.
     pub(crate) fn is_in_force(&self) -> bool {
         self.content.is_in_force
     }
 
-    /// What is older than this log entry may have been written under another list.
+    /// Leaves older than this log sequence may have been written under another access list.
     pub(super) fn since(&self) -> u64 {
         self.since
     }
 
-    /// The same vault, for an entry that got its name at a log position and may have come from another vault.
+    /// This vault as seen by an entry that was linked at `sequence`, and may have come from another vault.
     pub(super) fn adopting(vault: &Arc<Self>, sequence: u64) -> Arc<Self> {
         let (since, moved) = (vault.since.max(sequence), vault.moved.max(sequence));
         Arc::new(Self { content: Arc::clone(&vault.content), since, moved })
@@ -155,7 +155,7 @@ impl Vault {
         self.counting().take_while(|vault| !vault.content.is_detached).any(Self::is_group_home)
     }
 
-    /// Whether the user has opened its key.
+    /// Whether the user has decrypted the vault's key.
     pub(crate) fn is_open(&self) -> bool {
         !self.content.keys.is_empty()
     }
@@ -183,7 +183,7 @@ impl Vault {
         std::iter::successors(Some(self), |vault| vault.above().map(|above| &**above))
     }
 
-    /// The verifier has bound each home to one owner.
+    /// Whether a record belongs to the same home. The verifier has bound each home to one owner.
     pub(super) fn shares_home_with(&self, record: &KnownRecord) -> bool {
         record.leaf.home == self.home()
     }
@@ -195,7 +195,7 @@ impl Vault {
         })
     }
 
-    /// This vault and those above whose lists count here.
+    /// This vault and the ancestors whose access lists apply to it.
     pub(crate) fn counting(&self) -> impl Iterator<Item = &Self> {
         std::iter::successors(Some(self), |vault| vault.next_counting())
     }

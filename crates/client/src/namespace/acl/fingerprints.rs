@@ -1,4 +1,4 @@
-//! The keys that this user trusts for other users.
+//! Shows and accepts the keys that this user has pinned for other users.
 
 use coffer_model::name::UserName;
 use coffer_model::signing::PublicKey;
@@ -11,7 +11,7 @@ impl Session {
     /// The public key pinned for a user: the first one seen, or a successor that it has signed.
     #[boxed]
     pub async fn fingerprint(&self, name: &UserName) -> Result<PublicKey, ClientError> {
-        // Whoever has renewed their keys has a chain of signatures that leads from the known one to the present one.
+        // If the user has rotated their keys, a signature chain leads from the pinned key to the current one.
         match self.metadata.meet(name).await {
             Err(ClientError::Unavailable { .. } | ClientError::OtherRelease) => {
                 let known = self.metadata.people().identity(name);
@@ -73,7 +73,7 @@ mod tests {
     use crate::local::state_dir::StateDir;
     use crate::testing::FakeCluster;
 
-    /// Two sessions stand for a console and the command line on one machine.
+    /// The two sessions represent a console and the CLI on one machine.
     #[tokio::test]
     async fn processes_share_their_pins_and_a_changed_key_needs_its_fingerprint() {
         let (cluster, dir) = (FakeCluster::start(), tempfile::tempdir().unwrap());

@@ -1,4 +1,4 @@
-//! Groups of users: making them, and who is in them. A group has a home, whose access list is that of its members.
+//! Creates groups and manages their members. A group has a home, whose access list is its member list.
 
 use coffer_crypto::content::{Attrs, Mode, Xattrs};
 use coffer_crypto::keys::{DirectorySecret, ObjectKey};
@@ -19,45 +19,40 @@ use crate::types::clock::now_ns;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Somebody who is in a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupMember {
-    /// Who.
     pub user: UserName,
-    /// Whether they say who else is in it.
+    /// Whether the member can change the group's membership.
     pub is_admin: bool,
-    /// Whether their keys are opened at a gateway, which then sees what they read.
+    /// Whether the member is in gateway custody, so that a gateway sees what they read.
     pub at_gateway: bool,
 }
 
-/// A group that the user is in.
+/// A group that the user belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupItem {
-    /// Its name.
     pub name: UserName,
-    /// Whether the user says who else is in it.
+    /// Whether the user can change the group's membership.
     pub is_admin: bool,
 }
 
-/// A change of who is in a group.
+/// A change of group membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GroupChange {
-    /// Somebody is in it from now on, as an administrator or not.
+    /// Adds a member, or changes whether they are an admin.
     Add {
-        /// Who.
         user: UserName,
-        /// Whether they say who else is in it.
+        /// Whether the member can change the group's membership.
         is_admin: bool,
     },
-    /// Somebody leaves it.
+    /// Removes a member.
     Remove {
-        /// Who.
         user: UserName,
     },
 }
 
 impl Session {
-    /// Makes a group with the user as its administrator. Where registration is not open, its name takes an invite.
+    /// Creates a group with the user as its admin. Needs an invite unless registration is open.
     #[boxed]
     pub async fn create_group(
         &self,
@@ -115,8 +110,8 @@ impl Session {
         Ok(())
     }
 
-    /// Somebody joins or leaves a group. Who has left it can open nothing that is sealed for it afterwards.
-    /// After a removal, returns what the user can still open in its home.
+    /// Adds or removes a group member. A removed member cannot decrypt anything that is encrypted for the group
+    /// afterwards. After a removal, returns what that user can still access in the group's home.
     #[boxed]
     pub async fn change_group(
         &self,
@@ -124,7 +119,7 @@ impl Session {
         change: &GroupChange,
     ) -> Result<Vec<SharedItem>, ClientError> {
         let _guard = self.connection().members.guard();
-        // Only a group has a list of members.
+        // This also checks that `name` is a group.
         let group = self.group_members(name).await?;
         let own = group.iter().find(|member| member.user == *self.name());
         let leaves = *change == GroupChange::Remove { user: self.name().clone() };
@@ -154,10 +149,10 @@ impl Session {
         let home = RemotePath::of_home(name.clone());
         let mut is_done = false;
         if leaves {
-            // A key that the leaver generated would be known to the leaver.
+            // A departing member must not generate the new key, since they would know it.
             let inode = self.metadata.meet(name).await?.home;
             match self.revoke((inode, inode), Revocation::Revokes(self.principal()), &home).await {
-                // A cluster that is not upgraded yet knows only the admin's way.
+                // A cluster that is not yet upgraded supports only removal by an admin.
                 Err(ClientError::Refused { .. }) if own.is_some_and(|own| own.is_admin) => {}
                 left => is_done = left.map(|_| true)?,
             }
@@ -188,7 +183,7 @@ impl Session {
         Ok(remaining)
     }
 
-    /// Who is in a group.
+    /// Lists a group's members.
     #[boxed]
     pub async fn group_members(&self, name: &UserName) -> Result<Vec<GroupMember>, ClientError> {
         let missing = || ClientError::not_found(format!("the group {name}"));
@@ -214,7 +209,7 @@ impl Session {
         Ok(members)
     }
 
-    /// The groups that the user is in.
+    /// Lists the user's groups.
     #[boxed]
     pub async fn groups(&self) -> Result<Vec<GroupItem>, ClientError> {
         self.metadata.forget_shares();

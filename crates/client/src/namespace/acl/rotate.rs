@@ -137,7 +137,8 @@ impl Session {
         Ok(())
     }
 
-    /// Whether the user has to rotate a key before writing in `vault`, to something whose own key may be exposed.
+    /// Whether the user must rotate a key before writing to an item in `vault`. `is_exposed` refers to the item's own
+    /// key.
     pub(crate) fn is_rotation_due(&self, vault: &Vault, is_exposed: bool) -> bool {
         is_exposed && self.may_write(vault)
             || vault.counting().any(|vault| self.is_rekey_due(vault))
@@ -172,7 +173,7 @@ impl Session {
             return self.rotate_root(root, path).await;
         }
         let Secret::Directory(mut at) = secret else { return Ok(()) };
-        // Who signed the entries since the nearest share.
+        // The authors of the entries below the nearest share.
         let mut authors = Vec::new();
         for name in &path.names()[depth..] {
             let look = || async {
@@ -247,8 +248,8 @@ impl Session {
         self.after_rotation(outcome, &found.vault, path)
     }
 
-    /// Rotates a share that the user has just taken from directly inside `from` to inside `into`. The caller has verified that it
-    /// belonged in `from`.
+    /// Rotates a share that the user has just moved from directly inside `from` to inside `into`. The caller has
+    /// verified that it belonged in `from`.
     pub(crate) async fn reparent(
         &self,
         share: &Found,
@@ -315,7 +316,7 @@ impl Session {
         Ok(())
     }
 
-    /// The op that gives a file or directory another key.
+    /// Builds the op that rotates a file's or directory's key.
     fn renewal(&self, directory: &Directory, found: &Found) -> Result<PlannedOp, ClientError> {
         let cluster = self.connection().cluster;
         let (generation, old) = child_secret(&cluster, directory, &found.entry)?;
@@ -334,7 +335,8 @@ impl Session {
     }
 }
 
-/// The result of a rotation that follows a change which is already applied. If it fails, the next write there rotates the key.
+/// Ignores the failure of a rotation that follows an applied change, because the next write there rotates the key.
+/// Verification failures are still returned.
 pub(crate) fn deferred<T>(result: Result<T, ClientError>) -> Result<Option<T>, ClientError> {
     match result {
         Err(error) if !error.is_verification_failure() => {

@@ -1,4 +1,4 @@
-//! Changing access lists.
+//! Changes access lists: grants, revocations and restrictions.
 
 mod record;
 mod report;
@@ -29,32 +29,26 @@ use crate::util::boxed;
 pub enum AccessChange {
     /// Sets the role and expiry of a user or group.
     Give {
-        /// The user or group.
         user: UserName,
-        /// The role.
         role: Role,
         /// The expiry; none for permanent access.
         until: Option<LogTime>,
     },
-    /// The same, but keeps what is not given. A new member is a reader without expiry.
+    /// Like `Give`, but keeps the fields that are `None`. A new member defaults to a reader without expiry.
     Update {
-        /// The user or group.
         user: UserName,
-        /// A new role.
         role: Option<Role>,
-        /// A new expiry.
         until: Option<LogTime>,
     },
     /// Removes a user or group from the list.
     Take {
-        /// The user or group.
         user: UserName,
     },
     /// Whether only this list applies, and not those of the directories above.
     Restrict(bool),
 }
 
-/// What the user should know about a change of an access list.
+/// The result of an access list change, for reporting to the user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccessChanged {
     /// The member's entry before the change.
@@ -65,16 +59,16 @@ pub struct AccessChanged {
     pub is_orphaned: bool,
 }
 
-/// The access list of a file or directory, while it is edited.
+/// The access list of a file or directory that is being edited.
 struct List {
     inode: InodeId,
     owner: PrincipalId,
     secret: Secret,
     /// Its own vault, or the enclosing one if it has no list yet.
     vault: Arc<Vault>,
-    /// If it has no list yet: its entry without the key.
+    /// For a first share: the change that removes the wrapped key from its entry.
     first: Option<Change<EntryKey, EntryLeaf>>,
-    /// If it has no list yet: the shares inside it, whose parent it becomes.
+    /// For a first share: the nested shares whose parent it becomes.
     nested: Vec<(RemotePath, Found)>,
     members: Vec<Member>,
     restricted: bool,
@@ -126,7 +120,7 @@ impl Session {
         Box::pin(self.change_list(path, change)).await
     }
 
-    /// The same, also for the home of a group.
+    /// Like [`Self::change_access`], but also accepts a group's home.
     pub(crate) async fn change_list(
         &self,
         path: &RemotePath,
@@ -331,7 +325,7 @@ impl Session {
         self.store_list(&list, StoredPath::Kept(&record.leaf), true).await
     }
 
-    /// The list of a file or directory, or the one that it starts with.
+    /// The access list of a file or directory, or its initial list if it is not yet shared.
     async fn list_at(&self, place: &Place, path: &RemotePath) -> Result<List, ClientError> {
         let (secret, vault) = place.opened(path)?;
         secret.keys()?;

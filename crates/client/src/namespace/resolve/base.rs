@@ -1,5 +1,5 @@
-//! Resolving a path through the session's base directory. The directory is looked for where it was last found, and traced by
-//! its inode if something else is there.
+//! Path resolution relative to the session's base directory. The base is looked up at its last known path, and traced
+//! by inode if it has moved.
 
 use coffer_model::name::RemotePath;
 use coffer_proto::v1 as pb;
@@ -10,7 +10,7 @@ use crate::session::Session;
 use crate::session::base::{Base, rebased};
 use crate::types::error::ClientError;
 
-/// How often one lookup follows a directory that keeps moving.
+/// Maximum attempts to follow a base directory that keeps moving.
 const FOLLOW_ATTEMPTS: u32 = 8;
 
 impl Session {
@@ -50,7 +50,7 @@ impl Session {
                     }
                 }
                 (Some((place, _)), _) => return Ok(place),
-                // Only the present can be traced.
+                // Inodes cannot be traced in a past state.
                 (None, _) if self.metadata.is_past() => {
                     return self.place_by_path(path, want).await;
                 }
@@ -61,7 +61,7 @@ impl Session {
         Err(ClientError::Conflict { what: base.path.to_string() })
     }
 
-    /// What a path leads to; none if the way there is gone.
+    /// Resolves a path. Returns `None` if an ancestor is missing or inaccessible.
     async fn probe(&self, path: &RemotePath, want: pb::Want) -> Result<Option<Place>, ClientError> {
         match self.place_by_path(path, want).await {
             Err(
@@ -73,7 +73,7 @@ impl Session {
         }
     }
 
-    /// A past state has earlier keys, and is only read.
+    /// A past state is read-only and has earlier keys, so only the inode is compared.
     fn is_base(&self, base: &Base, directory: &Directory) -> bool {
         match self.metadata.is_past() {
             true => directory.inode == base.inode,

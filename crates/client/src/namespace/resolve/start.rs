@@ -45,7 +45,8 @@ impl Session {
         Ok((Place::Way(below), names.len()))
     }
 
-    /// The shares above, at and below a path, outermost first; and the error of one in that home that failed verification.
+    /// Returns the shares above, at and below `path`, outermost first, and any verification error of a share in that
+    /// home.
     async fn roots_along(
         &self,
         path: &RemotePath,
@@ -112,7 +113,7 @@ impl Session {
         Ok(chosen.pop())
     }
 
-    /// Whether `inner` is opened by its stored path, although that is inside `outer`.
+    /// Whether `inner` must be opened by its stored path, even though that path is inside `outer`.
     async fn needs_stored_path(
         &self,
         outer: &SharedRoot,

@@ -18,7 +18,7 @@ use crate::types::options::GetOptions;
 use crate::types::progress::Progress;
 use crate::util::boxed;
 
-/// Files of one name that are kept side by side.
+/// Maximum numbered copies of one file name.
 const COPIES_MAX: u32 = 1000;
 /// A longer suffix is not treated as an extension.
 const EXTENSION_BYTES_MAX: usize = 16;

@@ -20,13 +20,13 @@ use crate::types::progress::Progress;
 use crate::types::stat::EntryInfo;
 use crate::util::boxed;
 
-/// The longest text.
+/// Maximum length of a text message.
 const TEXT_BYTES_MAX: usize = 4096;
-/// How long messages are kept.
+/// Retention period of messages.
 const KEPT_NS: i64 = 30 * 24 * 3600 * 1_000_000_000;
-/// Expired messages that one new message removes.
+/// Maximum expired messages removed per message sent.
 const CLEARED: usize = 64;
-/// Numbers that are tried while other machines of the user take them first.
+/// Maximum message numbers tried when racing with the user's other machines.
 const ATTEMPTS: u64 = 32;
 /// A directory that is being sent is named `partial-TIME-ID`.
 const PARTIAL: &str = "partial-";
@@ -34,7 +34,7 @@ const PARTIAL: &str = "partial-";
 /// The content of a message.
 #[derive(Clone, Copy, Debug)]
 pub enum Outgoing<'a> {
-    /// A text.
+    /// A text message.
     Text(&'a str),
     /// A local file.
     Local(&'a Path),
@@ -45,7 +45,7 @@ pub enum Outgoing<'a> {
 }
 
 impl Session {
-    /// Sends somebody a message. Gives its number.
+    /// Sends a message to a user or group, and returns its number.
     pub async fn send(
         &self,
         to: &UserName,

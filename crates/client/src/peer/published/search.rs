@@ -24,10 +24,10 @@ const AT_ONCE: usize = 8;
 /// Entries searched per publisher, upper levels first, so that one user cannot stall every search.
 const ENTRIES_MAX: usize = 100_000;
 
-/// A publication, or an entry inside one.
+/// A search result: a publication, or an entry inside one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
-    /// Its path.
+    /// Full path in the publisher's home.
     pub path: RemotePath,
     /// The publisher.
     pub user: UserName,

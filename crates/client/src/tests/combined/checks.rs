@@ -103,11 +103,11 @@ impl<'a> Checks<'a> {
             let mut open = vec![(base.to_vec(), root)];
             while let Some((path, id)) = open.pop() {
                 let must = self.history.must_find(self.user, root, id, then);
-                // The state just before a grant is the state that the grant opens.
+                // A grant also reveals the state just before it.
                 let next = self.now.time.min(self.time_of(session.metadata.at() + 1));
                 let may =
                     [then.time, next].iter().any(|time| self.history.may_see(self.user, id, *time));
-                // A file that is shared by itself shows nothing but its versions.
+                // An individually shared file exposes only its versions.
                 let version = then.items[id].versions.len().checked_sub(1).filter(|_| id == root);
                 let may = may
                     || version
@@ -216,7 +216,7 @@ impl<'a> Checks<'a> {
                 }
             }
         }
-        // A restricted item closes the history of its path. After an expiry, `past` checks what must be kept.
+        // A restricted item hides the history of its path. After an expiry, `past` checks what must be kept.
         if now.is_expired
             || now.descend(root, names).is_some_and(|id| !now.can(user, Role::Reader, id))
         {
@@ -406,7 +406,7 @@ fn succeeds<T>(call: &str, path: &[Name], result: Result<T, ClientError>) -> Res
     judge(call, show(path), Expect::Success, result).map(Option::unwrap)
 }
 
-/// The same rows, in any order.
+/// Checks that both sides have the same rows, in any order.
 fn same<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],
@@ -417,7 +417,7 @@ fn same<T: PartialEq + Debug>(
     bounded(call, path, &expected, &Vec::from_iter(found), &expected)
 }
 
-/// At least the rows of `must` and at most those of `may`, duplicates counted.
+/// Checks that `found` has at least the rows of `must` and at most those of `may`, counting duplicates.
 fn bounded<T: PartialEq + Debug>(
     call: &str,
     path: &[Name],

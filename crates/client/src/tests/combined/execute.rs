@@ -1,4 +1,4 @@
-//! The engine's side: one session per user on the in-memory cluster, and the call that each operation makes.
+//! Executes steps on the real client, with one session per user on the in-memory cluster.
 
 mod placing;
 
@@ -86,7 +86,8 @@ impl Cluster {
         self.machines.insert(user, state);
     }
 
-    /// Only the machine that made the change may list more lost changes, and none may raise an alarm.
+    /// Runs a step, then recovers the cluster from a backup taken before it. Only the acting machine may report new
+    /// lost changes, and none may raise an alarm.
     async fn lose(&mut self, history: &History, step: &Step) -> Result<(), ClientError> {
         let (backup, before) = (self.servers.snapshot(), self.losses().await?);
         let result = Box::pin(self.call(history, step)).await;

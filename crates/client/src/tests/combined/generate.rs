@@ -162,7 +162,7 @@ impl Generator {
             }
             "OLD" => show(random.pick(history.paths.iter().filter(|path| fits(path)))?),
             "ITEM" => {
-                // Folders and shares are where features meet.
+                // Prefer folders and shares, where features interact.
                 let weight =
                     |id| 1 + usize::from(now.is_folder(id)) + usize::from(now.list(id).is_some());
                 let items = live().filter(|(path, _)| path.len() > 1);

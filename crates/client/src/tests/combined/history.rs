@@ -91,7 +91,7 @@ impl History {
             });
             held = grants;
         }
-        // A share in the trash opens only through a live one around it.
+        // A share in the trash is accessible only through a live share that contains it.
         let now = self.now();
         let is_way_in = |above| {
             now.is_live(above) && now.can(user, Role::Reader, above) && now.reaches(user, above, id)

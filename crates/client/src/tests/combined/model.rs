@@ -1,5 +1,5 @@
-//! The model of one moment: a tree of items with access lists, and what a path means to a user. It has no keys. A group's
-//! members are the access list of its home.
+//! The reference model of one state: a tree of items with access lists, and path resolution per user. It has no keys. A
+//! group's members are the access list of its home.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::successors;
@@ -81,7 +81,7 @@ pub(super) struct Grant {
     pub(super) role: Role,
 }
 
-/// What a path means to a user.
+/// The result of resolving a path for a user.
 #[derive(PartialEq)]
 pub(super) enum Place {
     /// A home, or a share that is opened by its stored path.
@@ -90,7 +90,7 @@ pub(super) enum Place {
     Entry(Id),
     /// The last existing folder, and the missing names below it.
     Missing(Id, Path),
-    /// Above the user's shares: only the names that lead to them.
+    /// An ancestor of the user's shares, with only the names that lead to them.
     Way(BTreeSet<Name>),
     Blocked,
 }
@@ -186,7 +186,7 @@ impl State {
         self.items[id].list.as_ref()
     }
 
-    /// The lists that count for an item, nearest first (S56, S57).
+    /// The access lists that apply to an item, nearest first (S56, S57).
     pub(super) fn lists(&self, id: Id) -> Vec<(Id, &List)> {
         let mut lists: Vec<_> =
             self.ancestry(id).filter_map(|id| Some((id, self.list(id)?))).collect();
@@ -205,7 +205,7 @@ impl State {
         self.list(id).is_some_and(|list| list.restricted && !list.public)
     }
 
-    /// The users and groups on the lists that count for an item. A group's home stands for the group.
+    /// The users and groups on the access lists that apply to an item. A group's home represents the group.
     pub(super) fn audience(&self, id: Id) -> BTreeSet<Name> {
         let mut names = BTreeSet::new();
         for (id, list) in self.lists(id) {

@@ -81,13 +81,13 @@ pub(super) enum Operation {
     Pull(Path),
     Publish(Path),
     Unpublish(Name),
-    /// Restores what a path held last.
+    /// Restores the last item that was at a path.
     Undelete(Path),
-    /// Restores the trash row that a step made, from its listed path to the second one.
+    /// Restores the trash entry created by a step, from its listed path to the second path.
     Untrash(Path, After, Path),
     /// Restores a file's previous version by number.
     Revert(Path),
-    /// Restores what a path held at a revision.
+    /// Restores the item that was at a path at a revision.
     Restore(Path, After),
     /// `restore --at` of a folder.
     Rollback(Path, After),
@@ -108,7 +108,7 @@ pub(super) enum Operation {
     Past(After),
 }
 
-/// What happens to a folder just after a copy has created its top directory there.
+/// A concurrent change to a folder, made just after a copy has created its top directory there.
 #[derive(Clone, Copy)]
 pub(super) enum Meanwhile {
     Rename(Name),

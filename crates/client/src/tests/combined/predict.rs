@@ -1,4 +1,4 @@
-//! What each operation does to the model, and when it must be rejected.
+//! Predicts each operation's effect on the model, and when it must be rejected.
 
 mod copy;
 mod restore;
@@ -14,7 +14,7 @@ pub(super) enum Expect {
     Success,
     /// The step fails and changes nothing.
     Rejection,
-    /// Success or rejection: it depends on keys, or on a past that the user may be denied.
+    /// Success or rejection, depending on keys or on history that the user may not see.
     Either,
     /// The step takes effect, and reports items that it left out.
     Partial,
@@ -112,7 +112,7 @@ impl Change<'_> {
             Operation::Purge(path) => {
                 let place = now.resolve(user, path);
                 let id = place.item().filter(|id| now.owns(user, *id))?;
-                // A file that is reached only through its own share has no directory to name it in.
+                // An individually shared file has no accessible parent directory for the request to name.
                 require(place != Place::Root(id) || now.is_folder(id))?;
                 self.state.purged = self.state.time;
             }

@@ -15,7 +15,7 @@ use crate::types::error::ClientError;
 /// Time is paused and advances only while the engine waits, so only a retry loop takes this long.
 const STEP_TIME_MAX: Duration = Duration::from_secs(5);
 
-/// After every so many steps, the step's user verifies everything, so that later steps meet an inventory.
+/// At this interval of steps the acting user verifies everything, so that later steps run against an inventory.
 const VERIFY_EVERY: usize = 8;
 
 pub(super) struct Failure {

@@ -1,6 +1,6 @@
-//! The invariant of access: after a copy, move or restore, a user can read only content that was open to them before, or
-//! that the operation's dry run said they would gain. It asks the engine, so it also holds where the model cannot predict a
-//! step. Content is identified by its length.
+//! The access invariant: after a copy, move or restore, a user can read only content that they could read before, or
+//! that the operation's dry run said they would gain. The check queries the real client, so it also covers steps that
+//! the model cannot predict. Content is identified by its length.
 
 use std::collections::BTreeSet;
 
@@ -72,8 +72,8 @@ fn lengths(state: &State, includes: impl Fn(Id) -> bool) -> BTreeSet<u64> {
     files.flat_map(|id| &state.items[id].versions).map(|it| it.content.len() as u64).collect()
 }
 
-/// The files that a session can decrypt at and below a path, with their lengths; `with_past` also their earlier versions and
-/// the trash.
+/// Returns the files that a session can decrypt at and below a path, with their lengths. `with_past` includes earlier
+/// versions and the trash.
 async fn readable(session: &Session, root: &RemotePath, with_past: bool) -> Vec<(RemotePath, u64)> {
     let mut files = Vec::new();
     let Ok((first, mut walk)) = session.walk_tree(root, usize::MAX).await else { return files };

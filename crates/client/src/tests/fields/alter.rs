@@ -12,7 +12,7 @@ use super::operations::Operation;
 use super::run::{Effect, Run, Transcript};
 use super::wire::{Message, Site, Value};
 
-/// How many retries get the altered response too. After that the gateway is honest again, which hides the lie best.
+/// Retries that also get the altered response. After that the gateway is honest again, which best hides the tampering.
 const RETRIES_ALTERED: usize = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,7 +33,7 @@ pub(super) enum How {
 pub(super) const EVERY_WAY: &[How] =
     &[How::Drop, How::Damage, How::Overflow, How::Foreign, How::Swap, How::Stale];
 
-/// A response with its sites.
+/// A recorded response, with the positions of its fields.
 struct Recorded {
     call: Call,
     response: Message,
@@ -42,7 +42,7 @@ struct Recorded {
     sites: Vec<Site>,
 }
 
-/// The responses of one run, and where they have values of each kind.
+/// The responses of one run, with an index of their values by type.
 struct Responses {
     all: Vec<Recorded>,
     kinds: BTreeMap<String, Vec<(usize, usize)>>,

@@ -9,11 +9,11 @@ use super::run::Effect::{
 
 pub(super) struct Exception {
     pub(super) reason: &'static str,
-    /// Separated by spaces; empty for all.
+    /// The altered fields, separated by spaces; empty for all.
     fields: &'static str,
     ways: &'static [How],
     effects: &'static [Effect],
-    /// Empty for all.
+    /// The affected operations; empty for all.
     operations: &'static [&'static str],
     /// An operation in which the exception is needed.
     pub(super) example: &'static str,

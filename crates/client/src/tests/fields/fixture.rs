@@ -148,7 +148,7 @@ impl Fixture {
         self.freeze().await;
     }
 
-    /// Makes the current state the one from which runs start, and shows it to the actors' machines.
+    /// Makes the current state the starting point of runs, and lets the actors' machines observe it.
     pub(super) async fn freeze(&mut self) {
         for Actor { user, root, .. } in [OWNER, GUEST, MEMBER] {
             let session = self.session(user);
@@ -177,7 +177,7 @@ impl Fixture {
         Session::resume_over(gateway.clone(), duplicate(&self.states[user]), dir).unwrap()
     }
 
-    /// A copy of what the actor's machine remembers.
+    /// Copies the actor's local state directory.
     pub(super) fn machine(&self, actor: Actor, to: &Path) -> StateDir {
         if !actor.remembers {
             return StateDir::nowhere();

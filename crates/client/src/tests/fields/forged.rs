@@ -38,7 +38,7 @@ struct Draft<'a> {
 
 #[derive(Clone, Copy)]
 enum Verb<'a> {
-    /// With the entry of this vault.
+    /// A first share, using the entry of the given vault.
     FirstShare(&'a Draft<'a>),
     Share,
     Rekey,
@@ -234,7 +234,8 @@ async fn records_that_their_author_may_not_sign_are_rejected() {
     let (members, to_group, inside) =
         (("members", MEMBER), ("share with group", GUEST), ("access", MEMBER));
 
-    // These show that the others are rejected for the stated reason, and not for a flaw in how they are built.
+    // Controls: they show that the invalid cases are rejected for the stated reason, not for a flaw in their
+    // construction.
     #[rustfmt::skip]
     let valid: &[Case<'_>] = &[
         ("rotation by a writer", rotated.clone(), ("dan", Rekey, &[work]), stat),

@@ -19,7 +19,7 @@ use crate::transport::{Answer, Credentials, PeersTransport, Transport};
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Call {
     pub(super) response: &'static str,
-    /// Without the parts that differ between runs.
+    /// The encoded request, without the parts that differ between runs.
     pub(super) request: Vec<u8>,
     /// How many submissions the cluster had accepted before it.
     pub(super) phase: usize,

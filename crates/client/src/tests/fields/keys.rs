@@ -1,4 +1,5 @@
-//! Reads submissions with every user's keys, independently of the client: which key was each new key encrypted to?
+//! Decodes submissions with every user's keys, independently of the client, to find which key each new key was
+//! encrypted to.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Answers that must fail verification, whatever the exceptions allow. Each needs a particular genuine record in a particular
-//! place, which the enumeration of fields would find only by chance.
+//! Responses that must fail verification, regardless of the exceptions. Each needs a particular genuine record in a
+//! particular place, which the field enumeration would find only by chance.
 
 use coffer_crypto::keys::{ChildSecret, DirectorySecret, FileKey};
 use coffer_metadata_core::MemoryTables;
@@ -27,7 +27,7 @@ fn edit<T: Wire>(edit: fn(&mut T)) -> Hook {
     insert(&(pb::Digest::default(), pb::Proofs::default()), move |it, _| edit(it))
 }
 
-/// The same with a value from elsewhere, whose proofs are added to the response.
+/// Like [`edit`], with a genuine value from another response, whose proofs are added.
 fn insert<T: Wire, V: Wire>(
     genuine: &(V, pb::Proofs),
     edit: impl Fn(&mut T, V) + Send + 'static,
@@ -72,7 +72,7 @@ impl Fixture {
         self.genuine(from, ("stat", Actor { root, ..NEW_OWNER }), matches).await
     }
 
-    /// An entry that `author` signs for any inode. Without a key it leads to a share.
+    /// An entry that `author` signs for an arbitrary inode. Without a key, it is a share root.
     async fn entry(
         &self,
         author: &str,

@@ -36,7 +36,7 @@ const UNSIGNED: [&str; 11] = [
 pub(super) enum Effect {
     /// Verification failed, and changes of the honest run were submitted afterwards.
     Continues,
-    /// It ended with another error.
+    /// The run failed with an error other than a verification failure.
     Fails,
     /// Rows or changes are missing.
     Omits,
@@ -133,7 +133,7 @@ impl Run {
         self.is_detected() && self.altered_at == Some(self.writes.len())
     }
 
-    /// The worst difference from the honest run; none if there is none, or if the response was rejected.
+    /// The worst difference from the honest run. `None` if they match or the response was rejected.
     pub(super) fn effect(&self, honest: &Self, keys: &Keys) -> Option<Effect> {
         if self.is_rejected() {
             return None;

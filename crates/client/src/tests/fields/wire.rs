@@ -50,7 +50,7 @@ pub(crate) struct Message {
     fields: Vec<Vec<Value>>,
 }
 
-/// One value in a message, or the place of an absent one.
+/// The position of one value in a message, which may be absent.
 #[derive(Clone)]
 pub(crate) struct Site {
     /// Field and element index at each level.

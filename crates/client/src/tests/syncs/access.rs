@@ -74,7 +74,7 @@ async fn a_renamed_shared_folder_keeps_its_guests() {
     trees.people.give(&trees.ada, "/ada/t/album", "bob", Role::Reader).await;
     trees.rename("album", "holiday");
     assert_stopped(&trees.up(&MIRROR).await);
-    // A copy takes nothing from the guests, and does not permit the deletion later.
+    // A copy is allowed because the guests lose nothing, but it does not permit a later deletion.
     assert_numbers(&trees.up(&APPLY).await, [2, 0, 0, 0]);
     assert_stopped(&trees.up(&MIRROR).await);
     read(&bob, "/ada/t/album/photo").await.unwrap();

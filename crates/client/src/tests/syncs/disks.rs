@@ -43,7 +43,7 @@ async fn a_change_of_case_is_a_rename_on_a_disk_that_folds_case() {
     assert_eq!(trees.ada.stat(&path("/ada/t/NOTES")).await.unwrap().inode, inode);
     assert_eq!(trees.stored("NOTES/file").await, "edited");
 
-    // The name that the disk cannot hold is reported, and is not taken for deleted.
+    // A name that the disk cannot store is reported, and not treated as deleted.
     trees.store("A", "another file").await;
     let report = trees.down(&MIRROR).await;
     assert_eq!((numbers(&report), &*report.failures[0].0), ([0, 0, 0, 1], "A"));

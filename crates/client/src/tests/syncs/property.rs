@@ -69,7 +69,7 @@ fn plant_random(dir: &Path, random: &mut Rng, disk: DiskProfile, depth: u8) {
             }
             2 if disk.has_symlinks => symlink(variant.to_string(), at).unwrap(),
             _ => {
-                // Contents have one length, and only equal ones have times that a disk can confuse.
+                // All contents have the same length, and only equal contents have times that a disk could confuse.
                 fs::write(&at, [variant]).unwrap();
                 fs::set_permissions(
                     &at,
@@ -123,7 +123,7 @@ async fn remote_files(world: &World, top: &str) -> Files {
     files
 }
 
-/// What [`PATTERNS`] mean.
+/// The reference implementation of [`PATTERNS`].
 fn is_excluded(patterns: &[&str], path: &str) -> bool {
     let path = nfc(path);
     patterns.iter().any(|pattern| match *pattern {

@@ -1,4 +1,4 @@
-//! What changes between a comparison and the step that follows from it is kept and reported.
+//! Changes between a comparison and the step that applies it are preserved and reported.
 
 use futures_util::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -7,7 +7,8 @@ use tokio::task::block_in_place;
 use super::*;
 use crate::tests::sharing::write;
 
-/// Interrupts a command once: when it reports a difference at a path, or without one when it finds its first file.
+/// Injects one concurrent change: when a difference is reported at the given path or, without a path, when the first
+/// file is found.
 struct Meanwhile(Option<&'static str>, Mutex<Option<BoxFuture<'static, ()>>>);
 
 fn meanwhile(

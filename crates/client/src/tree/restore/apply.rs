@@ -1,5 +1,5 @@
-//! Resolving one difference. Each function looks at the present state with current keys, and fails with a conflict if that is not
-//! what the comparison saw.
+//! Applies one difference of a rollback. Each function reads the current state with current keys, and fails with a
+//! conflict if it differs from what was compared.
 
 use std::collections::HashSet;
 
@@ -114,7 +114,7 @@ pub(super) async fn remove(
     }
 }
 
-/// A key rotation changes an entry, but neither its inode nor its version.
+/// Compares inode and version only, because a key rotation changes the entry itself.
 pub(super) fn is_unchanged(compared: &Found, found: &Found) -> bool {
     let state = |it: &Found| (it.inode(), it.head.as_ref().map(|head| head.hash));
     state(compared) == state(found)

@@ -17,9 +17,9 @@ use crate::namespace::resolve::Place;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Names requested at a time.
+/// Entries per listing page.
 pub(super) const PAGE: u32 = 500;
-/// Differences that are held in memory.
+/// Maximum differences held in memory.
 const DIFFERENCES_MAX: usize = 500_000;
 
 struct Comparison<'a> {
@@ -29,17 +29,17 @@ struct Comparison<'a> {
     plan: Plan,
     /// Missing names whose inodes are still to be found.
     unlocated: Vec<Missing>,
-    /// Directories that are still to be compared, each as it was and as it is.
+    /// Directories still to be compared, each in its earlier and its current state.
     pending: Vec<(RemotePath, Parent, Arc<Directory>)>,
 }
 
-/// The directory whose names are compared.
+/// The directory whose entries are being compared.
 struct Parent {
-    /// The directory that had them at the earlier revision.
+    /// The directory that held the entries at the earlier revision.
     was: Arc<Directory>,
-    /// The one that gets them.
+    /// The directory that receives them.
     inode: InodeId,
-    /// Who can read that after the rollback.
+    /// The readers of that directory after the rollback.
     audience: Arc<Audience>,
 }
 
@@ -91,7 +91,7 @@ pub(super) async fn compare(
         comparison.locate_missing().await?;
         let Some((path, was, is)) = comparison.pending.pop() else { return Ok(comparison.plan) };
         match comparison.directory(&path, &was, is).await {
-            // The user may not see its past.
+            // The user has no access to this directory's history.
             Err(error @ (ClientError::Denied { .. } | ClientError::Invalid { .. }))
                 if path != comparison.tally.root && !comparison.is_full() =>
             {
@@ -223,7 +223,7 @@ impl Comparison<'_> {
                         .to_owned();
                     self.tally.leave_alone(&item.path, ClientError::Invalid { what });
                     if item.path == self.tally.root {
-                        // Nothing is restored, so the directory that has the path now stays.
+                        // Nothing is restored, so keep the directory that is currently at the path.
                         self.plan.extra.clear();
                     }
                     continue;
@@ -274,7 +274,7 @@ impl Comparison<'_> {
     }
 }
 
-/// The decrypted attributes. Equal ones differ in their ciphertext.
+/// Decrypts an entry's attributes. Ciphertexts cannot be compared, as they differ for equal attributes.
 pub(super) fn attributes(session: &Session, found: &Found) -> Result<Option<Attrs>, ClientError> {
     let open = |attrs| {
         open_attributes(&session.connection().cluster, found.inode(), found.secret.keys()?, attrs)
@@ -282,13 +282,13 @@ pub(super) fn attributes(session: &Session, found: &Found) -> Result<Option<Attr
     found.attrs.as_ref().map(open).transpose()
 }
 
-/// Whether two versions hold the same, as one that was brought back does.
+/// Whether two versions have the same content, as a restored version and its original do.
 pub(super) fn is_same_content(one: &HeadLeaf, other: &HeadLeaf) -> bool {
     let HeadLeaf { version, restored, .. } = *other;
     HeadLeaf { version, restored, ..one.clone() } == *other
 }
 
-/// The names of a directory, one after the other.
+/// A cursor over a directory listing, in tag order.
 struct Names<'a> {
     session: &'a Session,
     listing: Listing,
@@ -301,13 +301,13 @@ impl<'a> Names<'a> {
         Self { session, listing, page: VecDeque::new(), ended: false }
     }
 
-    /// The tag of the next one; none at the end.
+    /// Peeks at the next entry's tag. Returns `None` at the end.
     async fn tag(&mut self) -> Result<Option<coffer_model::id::NameTag>, ClientError> {
         while self.page.is_empty() && !self.ended {
             match self.listing.next_page_of_any(&self.session.metadata).await {
                 Ok(Some(page)) => self.page = page.into(),
                 Ok(None) => self.ended = true,
-                // It was purged, and what was in it with it.
+                // The directory was purged together with its content.
                 Err(ClientError::NotFound { .. }) => self.ended = true,
                 Err(error) => return Err(error),
             }

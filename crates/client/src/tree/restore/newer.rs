@@ -1,5 +1,5 @@
-//! Keeping the directories into which something was written after the state that is rolled back. A directory goes to the trash
-//! whole, so the comparison does not look inside it.
+//! Protects extra directories that were written to after the state being rolled back. The comparison does not look
+//! inside them, because a directory is moved to the trash as a whole.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::metadata::verify::Listing;
 use crate::session::Session;
 use crate::types::error::ClientError;
 
-/// Marks those directories among the extra names. `compared` reads the state that the plan starts from.
+/// Sets `has_newer` on the extra entries. `compared` reads the state that the plan starts from.
 pub(super) async fn mark_newer(
     session: &Session,
     compared: &Session,
@@ -27,7 +27,7 @@ pub(super) async fn mark_newer(
         let results = join_all(work).await;
         for (item, result) in batch.iter_mut().zip(results) {
             item.has_newer = match result {
-                // It was moved out of reach or changed while it was listed.
+                // It became inaccessible, or changed during the listing.
                 Err(
                     ClientError::Denied { .. }
                     | ClientError::NotFound { .. }

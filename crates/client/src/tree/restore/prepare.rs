@@ -1,8 +1,8 @@
-//! Restoring the inside of an item before it moves to where more users can read it. Servers hide what ended before an item
-//! arrived, so its new readers see none of the versions and files that it had in between.
+//! Restores an item's content before it moves to a place with more readers. Servers hide history that ended before an
+//! item arrived, so the new readers see none of its intermediate versions and files.
 //!
-//! Nothing can be changed in the trash, and nothing may travel along that belongs elsewhere. Such items wait under a temporary
-//! name in a directory where nobody else can read them.
+//! Items in the trash cannot be modified, and entries that belong elsewhere must not move with the item. Such items are
+//! parked under a temporary name in a directory that adds no readers.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,16 +20,16 @@ use crate::session::Session;
 use crate::session::base::rebased;
 use crate::types::error::ClientError;
 
-/// The differences inside the items that get more readers, each with that item.
+/// The differences inside items that gain readers, each paired with that item.
 pub(super) struct Early<'a> {
     changed: Vec<(&'a Changed, &'a Missing)>,
     extra: Vec<(&'a Extra, &'a Missing)>,
-    /// Those items, by path.
+    /// The items that gain readers, by path.
     items: HashMap<String, &'a Missing>,
 }
 
 impl<'a> Early<'a> {
-    /// Also returns the other differences.
+    /// Splits a plan into the early differences and the remaining changed and extra entries.
     pub(super) fn of(plan: &'a Plan) -> (Self, Vec<&'a Changed>, Vec<&'a Extra>) {
         let missing: HashMap<String, &Missing> =
             plan.missing.iter().map(|item| (item.path.exact(), item)).collect();
@@ -65,7 +65,8 @@ impl<'a> Early<'a> {
 }
 
 impl Execution<'_> {
-    /// Resolves the early differences. An item for which that fails is not linked. `held` are the names that wait for this.
+    /// Resolves the early differences. An item for which that fails is not linked. `held` lists the entries that wait
+    /// for this step.
     pub(super) async fn prepare(
         &mut self,
         early: &Early<'_>,
@@ -149,11 +150,11 @@ impl Execution<'_> {
     }
 }
 
-/// Where an item waits for its name.
+/// The result of parking an item.
 enum Parked {
-    /// Under a temporary name, or where it is.
+    /// It has a temporary name, or can stay where it is.
     Safely,
-    /// Every directory that could take it has more readers.
+    /// Every candidate directory has more readers.
     Nowhere,
 }
 

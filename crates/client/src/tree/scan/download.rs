@@ -1,4 +1,4 @@
-//! The scan of a download: each remote entry with the local one that it stands for.
+//! Scans a directory for a download, pairing each remote entry with its local counterpart.
 
 use std::ffi::OsString;
 use std::sync::Arc;
@@ -30,13 +30,13 @@ pub(in crate::tree) struct DownloadScan {
     selection: Option<(Selection, String)>,
 }
 
-/// A selected remote entry, with its place on the disk or the reason why it has none.
+/// A selected remote entry, with its local target or the reason why it has none.
 pub(in crate::tree) struct Incoming {
     pub(in crate::tree) found: Found,
     pub(in crate::tree) placed: Result<Placed, ClientError>,
 }
 
-/// The local name of a remote entry, and what has that name.
+/// The local name of a remote entry, and the local entry that currently has it.
 pub(in crate::tree) struct Placed {
     pub(in crate::tree) spelling: OsString,
     pub(in crate::tree) seen: Option<Seen>,
@@ -98,7 +98,8 @@ impl DownloadScan {
         blocking(move || Ok(Some(pairs.into_iter().filter_map(place).collect()))).await
     }
 
-    /// After the last page: the selected local names that no remote name stands for, and the number of all local names.
+    /// Call after the last page. Returns the selected local names without a remote counterpart, and the count of all
+    /// local names.
     pub(in crate::tree) fn unpaired(&self) -> (Vec<LocalName>, usize) {
         let local = &self.pairing.local;
         let names = || local.storable().chain(local.twins.iter().cloned());
@@ -107,7 +108,7 @@ impl DownloadScan {
         (unpaired.collect(), count + local.invalid.len())
     }
 
-    /// After the last page: the further local spellings of remote names, which are left as they are.
+    /// Call after the last page. Returns additional local spellings of remote names, which are left unchanged.
     pub(in crate::tree) fn twins(&self) -> impl Iterator<Item = &LocalName> {
         let twins = self.pairing.local.twins.iter();
         twins.filter(|twin| !self.pairing.is_unpaired(twin) && self.takes(&twin.name))
@@ -118,7 +119,7 @@ impl DownloadScan {
     }
 }
 
-/// Returns none for a mount point that is not selected. Blocks.
+/// Finds the local target of a remote entry. Returns `None` for an unselected mount point. Performs blocking I/O.
 fn place(
     dir: Option<&LocalDir>,
     selection: &Selection,

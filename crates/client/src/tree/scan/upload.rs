@@ -1,4 +1,4 @@
-//! The scan of an upload: each local entry with the remote one that it stands for.
+//! Scans a directory for an upload, pairing each local entry with its remote counterpart.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -39,9 +39,9 @@ pub(in crate::tree) struct UploadScan {
     /// The remote names that differ in case from their local ones.
     other_case: BTreeMap<FileName, FileName>,
     unusable: Vec<(String, ClientError)>,
-    /// The selected remote names that no local name stands for, in order.
+    /// The selected remote names without a local counterpart, sorted.
     pub(in crate::tree) extra: Vec<FileName>,
-    /// The selected remote names that the disk cannot tell from another.
+    /// The selected remote names that collide with another on the local file system.
     pub(in crate::tree) collisions: Vec<FileName>,
     /// The number of all remote names.
     pub(in crate::tree) remote_count: usize,
@@ -57,7 +57,7 @@ pub(in crate::tree) struct Local {
     pub(in crate::tree) is_entered: bool,
 }
 
-/// Some entries of a directory.
+/// One page of a directory scan.
 pub(in crate::tree) struct Page {
     /// In order, each with the remote entry or tombstone of its name.
     pub(in crate::tree) entries: Vec<(Local, Option<Found>)>,
@@ -66,8 +66,8 @@ pub(in crate::tree) struct Page {
 }
 
 impl UploadScan {
-    /// Reads the names of the directory at `path`, which is `above` below the `root`. Without `remote`, no name has a remote
-    /// entry. Extra remote names are found only if `finds_extra`.
+    /// Reads the names of the directory at `path`, whose path relative to `root` is `above`. Without `remote`, no name
+    /// has a remote entry. Extra remote names are collected only if `finds_extra` is set.
     pub(in crate::tree) async fn begin(
         session: &Session,
         (root, path, above): (Arc<LocalDir>, PathBuf, &str),

@@ -28,10 +28,10 @@ use crate::types::filter::{Selection, below};
 use crate::types::options::SyncOptions;
 use crate::types::stat::Stat;
 
-/// Files that have left restricted folders and are held in memory. Beyond that, their folder counts as missing.
+/// Maximum tracked files that have left restricted folders. Beyond this, their folder counts as missing.
 const DEPARTED_MAX: usize = 1_000_000;
 
-/// What an item's own access list does. One that does neither makes it an ordinary item.
+/// The effect of an item's own access list. An item whose list has neither effect is ordinary.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccessList {
     Restricts,
@@ -65,7 +65,7 @@ impl AccessList {
     }
 }
 
-/// What the source lacks of the items with an access list.
+/// The remote items with an access list that are missing from the source.
 #[derive(Default)]
 pub(super) struct Survey {
     /// The error for every addition, if such an item is missing.
@@ -134,7 +134,7 @@ impl Survey {
                 (Listing::of(directory, attrs_and_head(), false, PAGE), Vec::new());
             while let Some(page) = listing.next_page_of_any(&session.metadata).await? {
                 for found in page {
-                    // A restricted folder inside this one has its own turn.
+                    // A nested restricted folder is surveyed separately.
                     let is_apart = found.is_closed()
                         || found.kind() == Kind::Directory
                             && AccessList::of(session, &found) == Some(AccessList::Restricts);
@@ -207,7 +207,8 @@ impl Search {
         origin.map_or(Ok(()), |(_, (_, at))| Err(AccessList::Restricts.missing("not uploaded", at)))
     }
 
-    /// What cannot be read cannot be uploaded either, and is reported by the walk. Blocks.
+    /// Searches a local directory. Unreadable entries are ignored: they cannot be uploaded, and the walk reports them.
+    /// Performs blocking I/O.
     fn directory(&self, root: &LocalDir, local: &Path, path: &str) -> Result<(), ClientError> {
         let read = root.reopen(local).and_then(|dir| Ok((LocalNames::read(&dir)?, dir)));
         let (Ok((names, dir)), ..=PATH_DEPTH_MAX) = (read, path.split('/').count()) else {
@@ -225,7 +226,8 @@ impl Search {
     }
 }
 
-/// Those paths at which the local tree has no entry of the given kind. An unreadable or unselected directory lacks nothing.
+/// Returns the paths at which the local tree has no entry of the given kind. Paths in unreadable or unselected
+/// directories do not count as missing.
 async fn lacking<T: Send + 'static>(
     root: &Arc<LocalDir>,
     selection: &Selection,

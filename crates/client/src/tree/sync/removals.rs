@@ -25,18 +25,18 @@ use crate::types::error::ClientError;
 use crate::types::progress::{Difference, Step};
 use crate::types::stat::Stat;
 
-/// Removals, and replacements, that are held in memory. Further removals are found by another walk.
+/// Maximum removals, and replacements, held in memory. Further removals are found by another walk.
 pub(crate) const REMOVALS_MAX: usize = if cfg!(test) { 50 } else { 100_000 };
 
 /// The removals that wait for the end of a walk.
 pub(super) struct Removals {
-    /// Starts every staged name of this sync.
+    /// The prefix of this sync's staged names.
     prefix: String,
     extra: Vec<Removal>,
     has_overflowed: bool,
-    /// By displayed path, with the staged name.
+    /// Pending replacements by display path, each with its staged name.
     replaced: BTreeMap<String, (Removal, FileName)>,
-    /// The part of the report that is void if the staged names are discarded.
+    /// Counts to subtract from the report if the staged entries are discarded.
     staged_names: u64,
     staged_bytes: u64,
 }
@@ -121,8 +121,8 @@ impl Pass {
         Ok(examined)
     }
 
-    /// Looks up again in `source` every name that is to be removed locally, and fails those that have come back. A second member
-    /// confirms the answers; otherwise one member could delete local files by hiding them.
+    /// Looks up every entry scheduled for local removal again in `source`, and fails those that have reappeared. A
+    /// second member confirms the answers; otherwise one member could delete local files by hiding them.
     pub(super) async fn confirm_local_removals(
         &mut self,
         source: &Session,

@@ -26,7 +26,7 @@ use crate::types::progress::{FAILURES_MAX, Note};
 pub(super) enum Item {
     /// `directory` is the path of `dir` below the root of the sync.
     Local { dir: Arc<LocalDir>, directory: PathBuf, name: OsString, seen: Box<Seen> },
-    /// If the source cannot hold symbolic links, it does not lack them.
+    /// If the source cannot store symlinks, remote symlinks do not count as extra.
     Remote { directory: RemotePath, found: Box<Found>, source_has_symlinks: bool },
 }
 
@@ -38,7 +38,7 @@ pub(super) enum Location {
 
 /// An entry that can be removed with everything below it.
 pub(super) struct Removal {
-    /// Below the root of both trees.
+    /// Path relative to the root of both trees.
     pub(super) path: String,
     pub(super) kind: Kind,
     pub(super) location: Location,

@@ -1,5 +1,5 @@
-//! Makes a local directory like a remote one. As in `get_tree`, every file is created in a directory that is held open, and no
-//! symbolic link is followed.
+//! Syncs a remote directory to a local one. As in `get_tree`, every file is created relative to an open directory
+//! handle, and symlinks are never followed.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -168,7 +168,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Compares and settles the next page of a directory. After the last one, schedules its removals.
+    /// Compares the next page of a directory and applies the differences. After the last page, schedules its removals.
     async fn next_page(&mut self, frame: &mut Frame) -> Result<(), ClientError> {
         let (session, dir) = (self.pass.session.clone(), frame.dir());
         let selection = Some((self.pass.options.selection.clone(), frame.shown.clone()));
@@ -207,7 +207,7 @@ impl Walk {
         Ok(())
     }
 
-    /// Applies what follows from comparing one entry. Returns the directory to continue with.
+    /// Applies the difference of one entry. Returns the subdirectory to descend into, if any.
     async fn settle(
         &mut self,
         frame: &Frame,

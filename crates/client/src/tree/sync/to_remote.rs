@@ -1,5 +1,5 @@
-//! Makes a remote directory like a local one. Directories are read ahead of the walk, so that the local disk, the members and
-//! the verification work at the same time.
+//! Syncs a local directory to a remote one. Directories are read ahead of the walk, so that local I/O, metadata queries
+//! and verification overlap.
 
 use std::mem::replace;
 use std::path::{Path, PathBuf};
@@ -29,7 +29,7 @@ use crate::types::options::Guards;
 use crate::types::progress::{Difference, Note, Step};
 use crate::types::stat::Stat;
 
-/// The next directories of the walk that are read at the same time.
+/// Directories read ahead concurrently.
 const READ_AHEAD: usize = 3;
 /// Pages that are read ahead, over all levels of the tree.
 const PAGES_MAX: usize = 16;
@@ -51,7 +51,7 @@ struct Frame {
 /// How far a local directory has been read.
 enum Names {
     Unread,
-    /// The first page, before it is this directory's turn.
+    /// The first page is being read ahead, since the given time.
     Ahead(Reading, Instant),
     Begun(Box<UploadScan>),
 }
@@ -111,7 +111,7 @@ struct Walk {
     uploader: Arc<Uploader>,
     root: Arc<LocalDir>,
     top: Option<(Arc<Directory>, RemotePath)>,
-    /// Made before the first upload.
+    /// Computed lazily, before the first upload.
     survey: Option<Result<Arc<Survey>, ClientError>>,
 }
 
@@ -166,7 +166,7 @@ impl Walk {
         }))
     }
 
-    /// Compares and settles a page of a directory. Returns the directories below.
+    /// Compares a page of a directory and applies the differences. Returns its subdirectories.
     async fn page(&mut self, frame: &Frame, page: Page) -> Result<Vec<Frame>, ClientError> {
         page.unusable.into_iter().for_each(|(path, error)| self.pass.fail(path, error));
         let (session, checksum) = (self.pass.session.clone(), self.pass.options.compare_content);
@@ -192,7 +192,7 @@ impl Walk {
         self.pass.reap().map(|()| deeper)
     }
 
-    /// Applies what follows from comparing one entry. Returns the directory to continue with.
+    /// Applies the difference of one entry. Returns the subdirectory to descend into, if any.
     async fn settle(
         &mut self,
         frame: &Frame,
@@ -359,7 +359,7 @@ impl Pair {
         self.existing.as_ref().filter(|found| found.is_live())
     }
 
-    /// Gives the remote attributes, and how they differ.
+    /// Returns the remote attributes and the result of the comparison.
     async fn compare(
         self,
         session: Session,

@@ -1,4 +1,4 @@
-//! Finds out why entries of the inventory are gone: first from the history of their names, then from the log.
+//! Explains why entries of the inventory are gone: first from the history of their names, then from the log.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(super) struct Vanished {
     folder: Folder,
     tag: NameTag,
     record: Record,
-    /// What has its name now.
+    /// The entry that currently has its name.
     replacement: Option<Record>,
     /// Its last known leaf, and the log sequence from which to search for the next.
     leaf: (LeafHash, u64),
@@ -64,7 +64,7 @@ impl Verification {
         if self.vanished.len() >= NAMES_PER_ENDINGS { self.explain().await } else { Ok(()) }
     }
 
-    /// Decides the fate of every vanished entry, and removes those from the inventory that a user has ended.
+    /// Determines the status of every vanished entry, and drops those that a user removed from the inventory.
     pub(super) async fn explain(&mut self) -> Result<(), ClientError> {
         let mut vanished = std::mem::take(&mut self.vanished);
         for some in vanished.chunks_mut(QUERIES_PER_READ) {
@@ -152,7 +152,7 @@ impl Verification {
     }
 
     fn fate_of_ended(&self, item: &Vanished, gone: Gone, purges: &[SignedPurge]) -> Fate {
-        // What was moved has its history elsewhere.
+        // A moved item's history is at its new location.
         if item.is_retained || gone.how == How::Moved {
             return Fate::Ended(gone);
         }

@@ -1,13 +1,13 @@
-//! How many bytes calls may have under way. Calls share one line and each has a time limit: with more under way than the line
-//! carries in that time, none of them would ever end.
+//! Congestion window for batched calls. Calls share one link and each has a timeout, so with more bytes in flight than
+//! the link carries in that time, all of them would fail.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// What is under way should take this long, which is well below every time limit.
+/// Target time to transfer the bytes in flight, well below every timeout.
 const CARRIED_WITHIN: Duration = Duration::from_secs(3);
-/// The size before anything is known of the line, and the least: one whole chunk.
+/// Initial and minimum window size: one full chunk.
 const BYTES_MIN: usize = 1 << 20;
 
 /// A congestion window, sized by how long calls take.
@@ -16,10 +16,10 @@ pub(super) struct Window {
     underway: usize,
 }
 
-/// A call that is under way.
+/// A call in flight.
 pub(super) struct Call {
     bytes: usize,
-    /// Its bytes and those that were under way before it.
+    /// Total bytes in flight when the call started, including its own.
     with_earlier: usize,
     began: Instant,
 }
@@ -29,7 +29,7 @@ impl Window {
         Self { bytes: BYTES_MIN, underway: 0 }
     }
 
-    /// How many bytes the next call may take; none where it has to wait, as its first item has too many.
+    /// Returns the byte budget of the next call, or `None` if its first item does not fit yet.
     pub(super) fn room_for(&self, first_bytes: usize) -> Option<usize> {
         let room = self.bytes.saturating_sub(self.underway);
         (self.underway == 0 || first_bytes <= room).then_some(room)
@@ -50,12 +50,12 @@ impl Window {
         if took > CARRIED_WITHIN * 2 {
             self.bytes = carried(call.with_earlier).clamp(BYTES_MIN, self.bytes);
         } else if took < CARRIED_WITHIN {
-            // It may have overtaken the earlier calls, so only its own bytes show how fast the line is.
+            // The call may have overtaken earlier ones, so only its own bytes measure the link speed.
             self.bytes = self.bytes.max(carried(call.bytes)).max(call.with_earlier + call.bytes);
         }
     }
 
-    /// The call has ended without carrying its bytes. Where that took long, the line is measured anew.
+    /// Records a call that did not transfer its bytes. A slow failure resets the window.
     pub(super) fn failed(&mut self, call: &Call) {
         self.underway -= call.bytes;
         if call.began.elapsed() > CARRIED_WITHIN * 2 {

@@ -14,7 +14,8 @@ use crate::transport::pinning::Pinned;
 use crate::transport::{Transport, pinning};
 use crate::types::error::ClientError;
 
-/// Uploads that are in flight, or routed by an older layout, still reach a storage node after its removal.
+/// How long a removed storage node's receipts stay valid. Uploads in flight, or routed by an older layout, still reach
+/// it.
 const LEAVING_FOR: Duration = Duration::from_secs(60);
 
 pub(crate) struct Descriptors {
@@ -25,7 +26,7 @@ pub(crate) struct Descriptors {
     known: RwLock<(Arc<Descriptor>, Vec<Vec<u8>>)>,
     /// The recoveries in that chain, with their timelines.
     recoveries: RwLock<Vec<(u64, Recovery)>>,
-    /// Removed storage nodes, and when this session learnt of that.
+    /// Removed storage nodes, and when this session learnt of each removal.
     leaving: Mutex<Vec<(StorageNode, Instant)>>,
 }
 
@@ -84,8 +85,8 @@ impl Descriptors {
         descriptor.member_key(member)
     }
 
-    /// Whether there is a later descriptor than the one of this number: one that another call has learnt of meanwhile, or one
-    /// that is asked for now.
+    /// Whether a descriptor later than `number` exists. Queries the cluster unless another call has already learnt of
+    /// one.
     pub(crate) async fn knows_later(&self, number: u64) -> Result<bool, ClientError> {
         let known = self.get();
         if known.number <= number {
@@ -96,7 +97,7 @@ impl Descriptors {
         Ok(self.get().number > number)
     }
 
-    /// Takes a verified descriptor, if it is later. Following a chain skips the descriptors that it repeats.
+    /// Adopts a verified descriptor if it is newer. Repeated descriptors are skipped when a chain is followed.
     pub(crate) fn learn(&self, latest: Descriptor, signed: Vec<Vec<u8>>) {
         let mut known = self.known.write();
         if latest.number > known.0.number {

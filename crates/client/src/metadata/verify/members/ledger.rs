@@ -1,5 +1,5 @@
-//! What awaits a cross-check. Heads and writes stay until a second member confirms them. Of the other answers, a round checks a
-//! secret sample, and all that arrived while a [`super::Guard`] existed.
+//! The claims that await a cross-check. Heads and writes stay until a second member confirms them. Of the other
+//! answers, a round checks a random sample, and all that arrived while a [`super::Guard`] existed.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::path::PathBuf;
@@ -21,7 +21,7 @@ use crate::types::error::ClientError;
 /// A round checks at least this many answers, and one in [`SAMPLE_EVERY`].
 const SAMPLE_MIN: usize = 8;
 const SAMPLE_EVERY: usize = 100;
-/// Answers that are kept for sampling. A round starts when there are half as many.
+/// Maximum answers kept for sampling. A round starts at half this number.
 const ANSWERS_MAX: usize = 2048;
 /// Before a step that handles keys, this many of the latest answers are checked even without a guard.
 const RECENT: usize = 32;
@@ -30,7 +30,7 @@ const GUARDED_BATCH: usize = 64;
 /// Members retain a state for a minute.
 const CHECKABLE_FOR: Duration = Duration::from_secs(45);
 
-/// When a request was sent, by both clocks: the monotonic one stands still during a suspend.
+/// When a request was sent, by both clocks, because the monotonic one stops during suspend.
 #[derive(Clone, Copy)]
 pub(super) struct Sent(Instant, SystemTime);
 
@@ -49,7 +49,7 @@ impl Sent {
 #[derive(Clone)]
 pub(super) struct Item {
     pub(super) claim: Claim,
-    /// None where the answer need not have been current.
+    /// `None` if the answer did not have to be current.
     pub(super) sent: Option<Sent>,
     pub(super) is_guarded: bool,
     arrived: Instant,
@@ -65,14 +65,14 @@ impl Item {
     }
 }
 
-/// What has happened to guarded answers since the oldest guard was created.
+/// The cross-check failures of guarded answers since the oldest guard was created.
 #[derive(Clone, Default)]
 pub(super) struct Doubt {
-    /// One was contradicted, and confirmed by nobody.
+    /// An answer was contradicted, and no member confirmed it.
     pub(super) refuted: Option<ClientError>,
-    /// One has become too old to check.
+    /// An answer became too old to check.
     pub(super) is_lost: bool,
-    /// One was not confirmed by every other member.
+    /// An answer was not confirmed by every other member.
     pub(super) is_partial: bool,
 }
 
@@ -85,12 +85,12 @@ pub(super) struct Ledger {
     guarded: Vec<Item>,
     guarded_since_round: usize,
     pub(super) guards: usize,
-    /// The guards that need every member.
+    /// The number of guards that require every member's confirmation.
     pub(super) guards_of_all: usize,
     pub(super) doubt: Doubt,
-    /// The first contradiction that the user has not been told about.
+    /// The first contradiction not yet reported to the user.
     pub(super) alarm: Option<ClientError>,
-    /// Lasting contradictions that this process has already raised, with their errors.
+    /// Persistent contradictions that this process has already reported, with their errors.
     pub(super) raised: Vec<(ClaimId, ClientError)>,
     /// A member that gave a false answer.
     pub(super) avoided: Option<MemberId>,
@@ -102,7 +102,7 @@ pub(super) struct Ledger {
 struct File {
     path: PathBuf,
     stamp: Stamp,
-    /// Its content when it was last read or written.
+    /// The file's content when it was last read or written.
     stored: KnownLog,
 }
 
@@ -139,7 +139,7 @@ impl Ledger {
         self.log.clone()
     }
 
-    /// Takes a head that extends an earlier [`Self::latest`].
+    /// Records a head that extends an earlier [`Self::latest`].
     pub(super) fn advance(&mut self, signed: &SignedStatement, is_confirmed: bool) {
         if self.latest.as_ref().is_none_or(|(known, _)| known.head.size < signed.head.size) {
             self.latest = Some((signed.clone(), !is_confirmed));
@@ -154,7 +154,7 @@ impl Ledger {
         self.log.push(claim, own_ms());
     }
 
-    /// Keeps an answer. Returns whether the caller must wait for a round.
+    /// Queues an answer. Returns whether the caller must wait for a round.
     pub(super) fn add_answer(&mut self, claim: Claim, sent: Option<Sent>) -> bool {
         let item = Item { sent, is_guarded: self.guards > 0, ..Item::new(claim) };
         if item.is_guarded {
@@ -178,7 +178,7 @@ impl Ledger {
         !self.guarded.is_empty()
     }
 
-    /// Ends a guard. What it leaves unchecked becomes part of the sample.
+    /// Releases a guard. Its unchecked answers join the sample.
     pub(super) fn release(&mut self, needs_all: bool) {
         self.guards -= 1;
         self.guards_of_all -= usize::from(needs_all);

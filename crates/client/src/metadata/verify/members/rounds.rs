@@ -1,5 +1,5 @@
-//! Rounds of cross-checks: the client shows the other members what one has signed, and judges their verdicts. A round runs at the
-//! end of a command, every five seconds while a session is active, and around guarded steps.
+//! Cross-check rounds: the client sends one member's signed claims to the others and evaluates their verdicts. A round
+//! runs at the end of a command, every five seconds while a session is active, and around guarded steps.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -31,12 +31,12 @@ use crate::types::error::ClientError;
 use crate::types::warning::Warning;
 
 const ROUND_EVERY: Duration = Duration::from_secs(5);
-/// How long a check waits for the first confirmation, also over a slow link.
+/// How long a check waits for the first confirmation. Allows for slow links.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long it then waits for the remaining members: usually, and before a guarded step.
+/// How long a check then waits for the remaining members. The second value applies before a guarded step.
 const GRACE: Duration = Duration::from_millis(250);
 const GRACE_GUARDED: Duration = Duration::from_secs(2);
-/// How long a step that needs a confirmation keeps trying.
+/// How long a step that needs a confirmation keeps retrying.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A page of a listing counts as this many reads, so that one check stays short.
@@ -45,9 +45,9 @@ const PAGE_WEIGHT: usize = 4;
 /// What a step does if no second member answers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Need {
-    /// It warns and continues. Blocking checks must not block a revocation.
+    /// Warn and continue, so that an attacker who blocks checks cannot block a revocation.
     Warn,
-    /// It stops.
+    /// Fail the step.
     Confirmation,
 }
 
@@ -90,7 +90,7 @@ impl Wake {
 /// The result of a round.
 #[derive(Default)]
 struct Round {
-    /// The first claim that was contradicted and confirmed by nobody.
+    /// The first claim that was contradicted and that no member confirmed.
     refuted: Option<ClientError>,
     /// The first contradiction of any kind.
     contradicted: Option<ClientError>,
@@ -104,7 +104,7 @@ pub struct CosignedCheckpoint {
     pub size: u64,
     /// The checkpoint as a C2SP signed note.
     pub note: String,
-    /// The body of a `tlog-witness` request from the size that was asked for.
+    /// The body of a `tlog-witness` request, from the requested log size.
     pub witness_request: String,
     /// The verifier keys of all members.
     pub keys: Vec<String>,
@@ -119,7 +119,7 @@ pub(crate) fn check_in_background(connection: &Arc<Connection>) -> AbortOnDropHa
     AbortOnDropHandle::new(tokio::spawn(async move {
         loop {
             wake.work.notified().await;
-            // Either ends the pause.
+            // Wait for the interval or a full ledger, whichever comes first.
             let _ = timeout(ROUND_EVERY, wake.full.notified()).await;
             let Some(connection) = connection.upgrade() else { return };
             let login = connection.login();
@@ -173,7 +173,7 @@ impl Members {
                 self.ledger().alarm = None;
                 return Err(error);
             }
-            // Answers that other calls have added meanwhile are not this step's.
+            // Ignore answers that other calls have added meanwhile.
             let is_waiting = has_guarded && round.is_unconfirmed;
             if need == Need::Warn || !(is_waiting || doubt.is_lost) {
                 if round.is_unconfirmed {
@@ -202,13 +202,13 @@ impl Members {
         self.ledger().alarm.take()
     }
 
-    /// Keeps guarded answers from piling up. The guard learns the result.
+    /// Runs a round so that guarded answers do not accumulate. The guard receives the result.
     pub(super) async fn catch_up(&self, session: Option<&Credentials>) {
         self.round(session, false).await;
     }
 
-    /// Accepts the answer of a former member, if a current one confirms it. A member that is being
-    /// removed keeps answering until the others have taken over.
+    /// Accepts a removed member's answer if a current member confirms it. A member that is being removed keeps
+    /// answering until the others have taken over.
     pub(super) async fn confirm_former(
         &self,
         session: Option<&Credentials>,
@@ -230,7 +230,8 @@ impl Members {
             .ok_or(ClientError::Unavailable { detail })
     }
 
-    /// The error for a log that does not extend the `known` one. All members are asked about both, for evidence.
+    /// Builds the error for a log that does not extend the `known` one. All members are asked about both heads, to
+    /// collect evidence.
     pub(super) async fn investigate(
         &self,
         known: SignedStatement,
@@ -296,8 +297,8 @@ impl Members {
         round
     }
 
-    /// Sends one check to all members but the signer of its claims, or to `everybody`. Once every claim is confirmed, the
-    /// remaining members have `grace` left.
+    /// Sends one check to all members except the signer of its claims, or to all if `everybody` is set. Once every
+    /// claim is confirmed, the remaining members get `grace` to reply.
     async fn ask_members(
         &self,
         session: Option<&Credentials>,
@@ -334,7 +335,7 @@ impl Members {
         replies
     }
 
-    /// A reply that is invalid, or from another member, counts as none.
+    /// Sends a check to one member. A reply that is invalid or from another member is ignored.
     async fn ask_member(
         &self,
         call: &Call<'_>,
@@ -350,7 +351,7 @@ impl Members {
         (member, reply)
     }
 
-    /// Records the opinions about a batch in the ledger and in `round`.
+    /// Records the members' verdicts on a batch in the ledger and in `round`.
     fn settle(&self, items: &[Item], replies: &[CheckReply], round: &mut Round) {
         let (mut confirmed, others) = (Vec::new(), self.descriptors.get().members.len() - 1);
         for (index, item) in items.iter().enumerate() {
@@ -362,7 +363,7 @@ impl Members {
                     Opinion::Confirms | Opinion::Abstains => None,
                 })
                 .collect();
-            // One file per round is enough, also for a thousand lost writes.
+            // Save one evidence file per round, even for a thousand lost writes.
             let error = (!against.is_empty()).then(|| {
                 let known =
                     round.refuted.clone().or(round.contradicted.clone().filter(|_| confirming > 0));
@@ -385,13 +386,13 @@ impl Members {
                 }
                 round.refuted.get_or_insert(error);
             } else {
-                // A member must not escape checks by claiming a format of its own.
+                // A member must not evade checks by claiming a format that no other member uses.
                 let Claim { signed, .. } = &item.claim;
                 if !replies.is_empty() && replies.iter().all(|it| it.signed.format != signed.format)
                 {
                     ledger.avoided = Some(signed.member);
                 }
-                // A page of an old listing may be beyond what the others retain.
+                // A page of an old listing may be older than the state that the others retain.
                 let is_page =
                     item.sent.is_none() && matches!(item.claim.subject, Subject::Read { .. });
                 round.is_unconfirmed |= item.is_guarded || !is_page;
@@ -400,7 +401,7 @@ impl Members {
         self.ledger().confirm(&confirmed);
     }
 
-    /// Saves the evidence against a claim, and describes it.
+    /// Saves the evidence against a claim, and returns the error that describes it.
     fn contradiction(
         &self,
         (items, index): (&[Item], usize),
@@ -477,7 +478,7 @@ impl Members {
     }
 }
 
-/// What each member that replied thinks of one claim.
+/// Each replying member's opinion of one claim.
 fn opinions<'a>(
     items: &'a [Item],
     index: usize,

@@ -1,4 +1,4 @@
-//! Binding a vault in an answer to its place in the tree, and opening its keys.
+//! Binds a vault in an answer to its position in the tree, and decrypts its keys.
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use crate::types::error::ClientError;
 pub(in crate::metadata::verify) enum Reached<'a> {
     /// Through a verified entry in this vault.
     Within(&'a Arc<Vault>),
-    /// By its own list. The server has named the vault above it.
+    /// Through its own access list. The enclosing vault is as reported by the server.
     Directly(Option<Arc<Vault>>),
 }
 
@@ -49,8 +49,9 @@ impl Connection {
         )
     }
 
-    /// Checks that a share's key may be encrypted to the share in which it was found. A writer there could have signed an entry for
-    /// any share of the home, so the `authors` of the entries in between must be writers of it already.
+    /// Checks that a share's key may be encrypted to the share in which it was found. A writer there could have signed
+    /// an entry for any share of the home, so the `authors` of the entries in between must already be writers of the
+    /// moved share.
     pub(crate) async fn check_new_parent(
         &self,
         vault: &Vault,
@@ -102,7 +103,7 @@ impl Connection {
         self.groups.lock().values().cloned().collect()
     }
 
-    /// Notes that the cluster sees no expiry on this vault's list since its key was rotated.
+    /// Records that, according to the cluster, no member of this vault has expired since its key was rotated.
     pub(crate) fn note_rotated_after_expiry(&self, vault: &Vault) {
         self.verifier.rotated_after_expiry.insert(vault.hash(), ());
     }
@@ -192,7 +193,7 @@ impl Connection {
         Ok((reading.proven, answer.vaults, reading.revision))
     }
 
-    /// Opens the root keys of a vault, if the user has them.
+    /// Decrypts a vault's root keys, if the user has access to them.
     pub(in crate::metadata::verify) async fn open_vault(
         &self,
         record: Arc<KnownRecord>,
@@ -241,7 +242,7 @@ impl Connection {
         let is_detached = is_direct && signed.unzip().0 != actual.unzip().0;
         let (since, moved) = above.as_ref().map_or((0, 0), |above| (above.since, above.moved));
         let since = if is_detached { u64::MAX } else { since.max(answer.since) };
-        // A guest cannot see the entries above a share, and so has only the server's word on its moves.
+        // A guest cannot see the entries above a share, and so cannot verify its moves.
         let moved = if is_direct && !record.is_group { since.saturating_add(1) } else { moved };
         let key =
             |(epoch, key): (u32, &ChildSecret)| (epoch, HpkeSecret::of_vault(key.object_key()));
@@ -275,7 +276,7 @@ impl Connection {
             || record.members.iter().any(has_expired)
     }
 
-    /// The home of a group that the user is in, whose key opens a vault.
+    /// The user's group whose key decrypts a vault, with that group's home.
     fn group_key(
         &self,
         vault: &pb::Vault,
@@ -287,12 +288,12 @@ impl Connection {
             .map_err(|_| ClientError::tampered("the id of a group of another length"))?;
         let groups = self.groups.lock();
         let home = groups.get(&group).filter(|home| home.key(vault.group_epoch).is_some());
-        // The user has joined it, or it got another key, since the groups were asked for.
+        // The user joined the group, or its key was rotated, after the groups were fetched.
         let home = home.ok_or_else(|| ClientError::Conflict { what: "a group".to_owned() })?;
         Ok(Some((group, Arc::clone(home))))
     }
 
-    /// The root key of a vault: as it is sealed to this user, to a group, or to the vault above.
+    /// Decrypts a vault's root key, which is encrypted to this user, a group or the parent vault.
     fn open_root(
         &self,
         vault: InodeId,

@@ -1,4 +1,4 @@
-//! Writing access records: the only place where a vault's key is encrypted to other users, groups and vaults.
+//! Builds access records. This is the only place where a vault's key is encrypted to other users, groups and vaults.
 
 use std::sync::Arc;
 
@@ -40,12 +40,12 @@ pub(crate) struct Draft<'a> {
 /// The path under which guests find a share.
 pub(crate) enum StoredPath<'a> {
     New(&'a RemotePath),
-    /// The one in this record.
+    /// Keeps the path stored in this record.
     Kept(&'a AccessLeaf),
 }
 
 impl Session {
-    /// The record, with its lists of members and of their keys.
+    /// Builds an access record and its payloads: the member list and the members' encrypted keys.
     pub(crate) async fn encrypt_record(
         &self,
         draft: Draft<'_>,
@@ -58,7 +58,7 @@ impl Session {
         let key = new.as_ref().map_or(current, ChildSecret::object_key);
         let context = FormerContext { cluster, inode: vault, generation: epoch };
         let previous = new.as_ref().map(|new| new.wrap_former(&context, current)).transpose()?;
-        // A server that turns the clock back must not get an expired member the key again.
+        // A server that turns the clock back must not cause the key to be encrypted to an expired member.
         let now = self.connection().expiry_time();
         let (mut keys, now) =
             (Vec::new(), draft.previous.map_or(now, |record| record.signed_after.max(now)));

@@ -18,41 +18,36 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 use crate::util::boxed;
 
-/// Somebody who has access.
+/// A user or group with access to a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AccessGrant {
-    /// Who.
     pub user: UserName,
-    /// What they may do.
     pub role: Role,
-    /// Until when.
+    /// When the access expires.
     pub until: Option<LogTime>,
-    /// The directory whose list says so; none where it is that of the place itself.
+    /// The ancestor whose access list grants the access. `None` if it is the item's own list.
     pub through: Option<RemotePath>,
-    /// Whether the home belongs to them.
+    /// Whether the principal owns the home.
     pub is_owner: bool,
-    /// Whether it is a group.
     pub is_group: bool,
-    /// Whether their keys are opened at a gateway, which then sees what they read.
+    /// Whether the principal is in gateway custody, so that a gateway sees what they read.
     pub at_gateway: bool,
 }
 
-/// Something that is shared with somebody.
+/// A file or directory that is shared with a user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SharedItem {
-    /// Where it is.
     pub path: RemotePath,
-    /// What it is.
     pub kind: Kind,
-    /// Whose home it is in.
+    /// The owner of the home that contains it.
     pub owner: UserName,
-    /// What they may do there.
+    /// The user's role.
     pub role: Role,
-    /// Until when.
+    /// When the access expires.
     pub until: Option<LogTime>,
-    /// Since when, in log time, as the server says.
+    /// The log time at which it was shared (unverified).
     pub since: LogTime,
-    /// The group that it is shared with; none where they are on the list themselves.
+    /// The group through which the user has access. `None` if they are listed directly.
     pub group: Option<UserName>,
 }
 
@@ -139,7 +134,7 @@ impl Session {
         self.items(roots.iter().filter(|root| !root.has_messages()).cloned().collect()).await
     }
 
-    /// What another user can open, directly or through a group, of all that this user administers.
+    /// The shares administered by this user that another user can access, directly or through a group.
     #[boxed]
     pub async fn shared_with(&self, user: &UserName) -> Result<Vec<SharedItem>, ClientError> {
         self.metadata.forget_shares();
@@ -156,7 +151,7 @@ impl Session {
             };
             for root in &administered {
                 let member = root.vault.shared().and_then(|list| list.member(group.id));
-                // The row of the group's home stands for all of it that is not restricted.
+                // The row for the group's home covers everything in it that is not restricted.
                 let is_implied =
                     root.vault.owner() == Some(group.id) && !root.vault.is_restricted();
                 if let Some(member) = member.filter(|member| member.is_active(now) && !is_implied) {
@@ -259,7 +254,7 @@ impl Session {
         Ok(items)
     }
 
-    /// Which part of a path leads to a directory.
+    /// The ancestor of `below` that is the directory `inode`.
     async fn path_of(
         &self,
         below: &RemotePath,
@@ -274,11 +269,11 @@ impl Session {
                 {
                     return Ok(Some(above));
                 }
-                // What is above a share is nothing that its members can look at.
+                // A share's members cannot see the directories above it.
                 Ok(Place::Top | Place::Way(_)) | Err(ClientError::Denied { .. }) => {
                     return Ok(None);
                 }
-                // A stored path may lead through names that are gone.
+                // A stored path may contain names that no longer exist.
                 Ok(_) | Err(ClientError::NotFound { .. } | ClientError::NotADirectory { .. }) => {
                     at = above
                 }

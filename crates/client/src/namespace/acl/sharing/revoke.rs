@@ -18,7 +18,8 @@ use crate::session::Session;
 use crate::types::error::ClientError;
 
 impl Session {
-    /// Applies a change to a list that the user administers only as an admin of the group whose home it is in; none for any other.
+    /// Applies a change to a list that the user controls only as an admin of the group that owns the home. Returns
+    /// `None` for any other list.
     pub(super) async fn change_as_group_admin(
         &self,
         path: &RemotePath,

@@ -1,4 +1,5 @@
-//! The calls that can change who reads an item. Each follows its dry run, which must write nothing and predict its effects.
+//! Executes the operations that can change who reads an item. Each is preceded by its dry run, which must write nothing
+//! and predict its effects.
 
 use std::fmt::Debug;
 use std::future::poll_fn;

@@ -1,4 +1,4 @@
-//! Copying, also into a folder that is renamed or removed meanwhile.
+//! Predicts copies, including those into a folder that is concurrently renamed or removed.
 
 use std::rc::Rc;
 
@@ -73,7 +73,7 @@ impl Change<'_> {
         Some(expect)
     }
 
-    /// Copies one item without what is in it.
+    /// Copies one item without its children.
     fn copy_entry(&mut self, source: Id, to: &[Name], place: Place) -> Option<Id> {
         let content = self.history.now().content(source).map(|content| content.to_vec().into());
         self.place_copy(source, content, to, place)

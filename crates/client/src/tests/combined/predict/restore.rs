@@ -1,4 +1,4 @@
-//! The operations that bring back the past: from the trash, by version, and a whole folder.
+//! Predicts restores: from the trash, by version, and of a whole folder.
 
 use std::rc::Rc;
 
@@ -16,7 +16,8 @@ impl Change<'_> {
         let names = &path[base.len()..];
         let (holders, namesakes) =
             (history.holders(root, names), namesakes(&history.states, root, names));
-        // A trash row has this path too if its folder came here later. Which of the two counts as the last is open.
+        // A trash entry also has this path if its folder was moved here later. Which of the two counts as the last is
+        // unspecified.
         let now = history.now();
         let came_later = |id: &Id| {
             let before = now.items[*id].removed.map(|time| &history.states[time - 1]);
@@ -112,7 +113,7 @@ impl Change<'_> {
                 require(may_widen || !widens)?;
                 is_copied = widens && !is_current;
             }
-            // A file that lives elsewhere is copied, and so is one whose later versions must stay hidden.
+            // A file that is live elsewhere is copied, and so is one whose later versions must stay hidden.
             if is_copied {
                 self.state = before;
                 let content = Some(then.content(id)?.to_vec().into());
@@ -157,7 +158,7 @@ impl Change<'_> {
             return Some(Expect::Either);
         }
         if !history.may_see(user, folder, then.time) {
-            // The state just before a grant is the state that the grant opens.
+            // A grant also reveals the state just before it.
             let granted = history.states[then.time..]
                 .iter()
                 .find(|it| history.may_see(user, folder, it.time))?;
