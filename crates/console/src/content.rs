@@ -45,7 +45,7 @@ const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'.').remove(b'-').remove(b'
 #[derive(Clone)]
 struct Secret(String);
 
-/// Takes the secret out of the path of a download link, so that the layers below cannot log it.
+/// Moves a download link's secret from the path to a request extension, so that inner layers cannot log it.
 pub fn hide_link<B>(mut request: Request<B>) -> Request<B> {
     if let Some(secret) = request.uri().path().strip_prefix("/content/").map(str::to_owned) {
         request.extensions_mut().insert(Secret(secret));
@@ -112,7 +112,7 @@ fn parse_range(header: &str, length: u64) -> Option<Range<u64>> {
     }
 }
 
-/// The gRPC status in the headers gives programs, and the audit log, the reason.
+/// Maps an error to an HTTP response. The gRPC status headers carry the reason for programs and the audit log.
 fn failure(error: &Status) -> Response {
     let code = match error.code() {
         Code::NotFound => StatusCode::NOT_FOUND,

@@ -53,7 +53,7 @@ pub async fn serve_local(listener: TcpListener, files: Arc<Files>) -> io::Result
     axum::serve(listener, Router::new().fallback(handle)).await
 }
 
-/// The services of the files API, and the methods of other services that take a token.
+/// Routes the files API's services, and the token-authenticated methods of other services.
 fn calls(files: &Arc<Files>) -> Routes {
     let content = FilesServiceServer::from_arc(Arc::clone(files))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
