@@ -20,13 +20,13 @@ const INFO: &[u8] = b"coffer/v1/hpke/backup-file-key\0";
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Recipient(HpkePublicKey);
 
-/// The secret half, which decrypts them.
+/// The secret half of a backup key, which decrypts backups.
 pub struct BackupKey(HpkeSecret);
 
 /// The key of one file of a backup.
 pub struct FileCipher(Zeroizing<[u8; 32]>);
 
-/// Why text is not the key that was expected. It never contains the text.
+/// A key failed to parse. The error never contains the input.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum KeyTextError {
     #[error("this is the secret key; pass the public key, which starts with `{PUBLIC_PREFIX}`")]
@@ -66,7 +66,6 @@ impl Recipient {
         self.0.as_bytes()
     }
 
-    /// Takes 32 bytes as a recipient.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(HpkePublicKey::from_bytes(bytes))
     }
@@ -96,17 +95,14 @@ impl FromStr for Recipient {
 }
 
 impl BackupKey {
-    /// A new random key.
     pub fn generate() -> Self {
         Self(HpkeSecret::generate())
     }
 
-    /// Its public half.
     pub fn recipient(&self) -> Recipient {
         Recipient(self.0.public_key())
     }
 
-    /// Its text form.
     pub fn to_text(&self) -> Zeroizing<String> {
         text(SECRET_PREFIX, self.0.as_secret_bytes(), &self.recipient())
     }
@@ -133,7 +129,6 @@ impl BackupKey {
 }
 
 impl FileCipher {
-    /// A new random key.
     pub fn generate() -> Self {
         Self(Zeroizing::new(random_bytes()))
     }

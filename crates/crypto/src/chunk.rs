@@ -1,14 +1,14 @@
-//! Chunks: C2SP chunked encryption with SHA-512 and AES-256-GCM (<https://c2sp.org/chunked-encryption>,
-//! "Cobblestone-256"). A chunk is a message there, what is called a chunk there is a frame here.
+//! Chunk encryption: C2SP chunked encryption with SHA-512 and AES-256-GCM (<https://c2sp.org/chunked-encryption>,
+//! "Cobblestone-256"). A Coffer chunk is a C2SP "message", and a frame is a C2SP "chunk".
 //!
 //! ```text
 //! sealed chunk = salt (24) ‖ commitment (32) ‖ frame 0 ‖ frame 1 ‖ … ‖ last frame
 //! frame        = AES-256-GCM of 16,384 bytes, the last of fewer (perhaps none) ‖ tag (16)
 //! ```
 //!
-//! The salt is a keyed hash over context and plaintext, so nothing here depends on a random source: the
-//! same write seals the same bytes again, and other bytes get other keys. The commitment binds the
-//! ciphertext to one key, and is checked before anything is decrypted.
+//! The salt is a keyed hash of the context and plaintext, so encryption is deterministic: a retried write produces the
+//! same ciphertext, and different plaintext gets different keys. The commitment binds the ciphertext to one key and is
+//! checked before decryption.
 
 use borsh::BorshSerialize;
 use coffer_model::SUITE;
@@ -23,7 +23,7 @@ use crate::gcm::{Gcm, TAG_BYTES};
 use crate::keys::{FileKey, Label, expand};
 use crate::plaintext::Plaintext;
 
-/// The most plaintext one chunk seals: a slot of the large class.
+/// Maximum plaintext size of a chunk: one large slot.
 pub const CHUNK_PLAINTEXT_BYTES_MAX: usize = 1 << 20;
 
 const SALT_BYTES: usize = 24;
@@ -32,26 +32,22 @@ const HEADER_BYTES: usize = SALT_BYTES + COMMITMENT_BYTES;
 const FRAME_BYTES: usize = 16_384;
 const SEALED_FRAME_BYTES: usize = FRAME_BYTES + TAG_BYTES;
 
-/// Where a chunk belongs. Not its version: an upload that lost its race seals nothing twice.
+/// The position that a chunk is bound to. It excludes the version, so an upload that loses a race need not re-encrypt.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize)]
 pub struct ChunkContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The file.
     pub inode: InodeId,
-    /// The write.
     pub write: WriteId,
-    /// Which slot of the file.
+    /// Index of the slot in the file.
     pub slot: u64,
 }
 
-/// How many bytes a chunk of `length` bytes of plaintext has when sealed.
+/// The ciphertext size for `length` bytes of plaintext.
 pub const fn sealed_len(length: usize) -> usize {
     HEADER_BYTES + length + (length / FRAME_BYTES + 1) * TAG_BYTES
 }
 
-/// Seals the content of one slot. Padding, where wanted, is already part of `plaintext`
-/// (see [`crate::padding::padded_len`]).
+/// Encrypts one slot. `plaintext` must already include any padding (see [`crate::padding::padded_len`]).
 pub fn seal_chunk(
     key: &FileKey,
     context: &ChunkContext,
@@ -68,7 +64,7 @@ pub fn seal_chunk(
     SealedChunk::hash(sealed).map_err(|_| too_long)
 }
 
-/// Opens a chunk: all of it or nothing.
+/// Decrypts and authenticates a chunk. Never returns partial plaintext.
 pub fn open_chunk<B: AsRef<[u8]>>(
     key: &FileKey,
     context: &ChunkContext,
@@ -120,7 +116,7 @@ impl MessageKeys {
     }
 }
 
-/// Seals one message of the specification under a given salt.
+/// Encrypts one C2SP message with the given salt.
 pub(crate) fn seal_message(
     key: &[u8; 32],
     context: &[u8],
@@ -133,7 +129,7 @@ pub(crate) fn seal_message(
     sealed.extend_from_slice(salt);
     sealed.extend_from_slice(&keys.commitment);
     let frames = plaintext.chunks_exact(FRAME_BYTES);
-    // The last frame is the one that is not full, so a message of full frames ends with an empty one.
+    // The last frame is always short, so a message of full frames ends with an empty one.
     let last = frames.remainder();
     for (frame, content) in (0u64..).zip(frames.chain([last])) {
         let start = sealed.len();
@@ -144,7 +140,7 @@ pub(crate) fn seal_message(
     sealed
 }
 
-/// Opens one message of the specification, all of it or nothing.
+/// Decrypts one C2SP message. Never returns partial plaintext.
 pub(crate) fn open_message(
     key: &[u8; 32],
     context: &[u8],

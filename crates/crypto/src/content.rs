@@ -1,10 +1,10 @@
-//! What is sealed in attributes and versions: plaintext structures, their encoding and its padding.
+//! The plaintext of attributes and versions: structures, encoding and padding.
 //!
 //! ```text
 //! plaintext = length of the encoding (u32 LE) ‖ borsh encoding ‖ zeros
 //! ```
 //!
-//! With padding the whole has a Padmé length of at least 64 bytes, without it there are no zeros.
+//! With padding, the total is a Padmé length of at least 64 bytes. Without it there are no zeros.
 
 use std::collections::BTreeMap;
 
@@ -16,44 +16,40 @@ use crate::error::CryptoError;
 use crate::padding::{Padding, bucket};
 use crate::plaintext::Plaintext;
 
-/// The longest content that is sealed inside its version instead of in chunks.
+/// Maximum size of content that is stored inline in its version instead of in chunks.
 pub const INLINE_BYTES_MAX: usize = 4096;
-/// The longest name of an extended attribute.
 pub const XATTR_NAME_BYTES_MAX: usize = 255;
-/// The most bytes all names and values of one object's extended attributes have together.
+/// Maximum total size of the names and values of one object's extended attributes.
 pub const XATTRS_BYTES_MAX: usize = 16 * 1024;
-/// The most extended attributes one object has.
+/// Maximum number of extended attributes per object.
 pub const XATTRS_MAX: usize = 128;
-/// The shortest padded plaintext.
+/// Minimum size of a padded plaintext.
 pub const PADDED_BYTES_MIN: usize = 64;
 
 const LENGTH_BYTES: usize = 4;
 
-/// Permission bits: the lower twelve of a Unix mode. What kind of thing an inode is stands in its
-/// entry.
+/// Permission bits: the lower twelve bits of a Unix mode. The inode's type is stored in its entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Mode(u32);
 
 impl Mode {
     const MASK: u32 = 0o7777;
 
-    /// Takes a Unix mode, without its type bits.
+    /// Discards the file type bits.
     pub const fn from_bits(bits: u32) -> Self {
         Self(bits & Self::MASK)
     }
 
-    /// The permission bits.
     pub const fn bits(self) -> u32 {
         self.0
     }
 }
 
-/// Extended attributes, ascending by name, within their bounds.
+/// Extended attributes, sorted by name and within the size limits.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Xattrs(BTreeMap<Vec<u8>, Vec<u8>>);
 
 impl Xattrs {
-    /// The value of an attribute.
     pub fn get(&self, name: &[u8]) -> Option<&[u8]> {
         self.0.get(name).map(Vec::as_slice)
     }
@@ -63,7 +59,7 @@ impl Xattrs {
         self.0.iter().map(|(name, value)| (name.as_slice(), value.as_slice()))
     }
 
-    /// Sets an attribute. Refused, and nothing changed, where a bound would be passed.
+    /// Sets an attribute. Fails without changes if a limit would be exceeded.
     pub fn insert(&mut self, name: &[u8], value: &[u8]) -> Result<(), CryptoError> {
         if name.is_empty() || name.contains(&0) {
             return Err(CryptoError::Malformed("extended attribute's name"));
@@ -84,32 +80,30 @@ impl Xattrs {
         Ok(())
     }
 
-    /// Removes an attribute; whether it was there.
+    /// Removes an attribute. Returns whether it existed.
     pub fn remove(&mut self, name: &[u8]) -> bool {
         self.0.remove(name).is_some()
     }
 }
 
-/// Mode, time and extended attributes of an inode. Files have their time in the version instead; here
-/// it counts for directories and symlinks.
+/// Mode, modification time and extended attributes of an inode. The time applies only to directories and symlinks; a
+/// file's is in its version.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Attrs {
-    /// Permission bits.
     pub mode: Mode,
-    /// When it was last changed, in nanoseconds since the Unix epoch.
+    /// Modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
-    /// Extended attributes.
     pub xattrs: Xattrs,
 }
 
-/// What a version carries beside its manifest.
+/// The encrypted metadata of a version.
 pub struct VersionInfo {
     /// The length of the content.
     pub length: u64,
-    /// When it was last changed, in nanoseconds since the Unix epoch.
+    /// Modification time in nanoseconds since the Unix epoch.
     pub mtime_ns: i64,
-    /// The content itself, where it is short enough ([`INLINE_BYTES_MAX`]), and always the target of a
-    /// symlink. Then it has exactly `length` bytes, and there are no chunks.
+    /// Content of at most [`INLINE_BYTES_MAX`], or a symlink's target. If present, it has exactly `length` bytes and
+    /// there are no chunks.
     pub inline: Option<Plaintext>,
 }
 
@@ -128,13 +122,12 @@ struct VersionFields {
 }
 
 impl Attrs {
-    /// The plaintext to be sealed.
+    /// Encodes and pads the attributes for encryption.
     pub fn encode(&self, padding: Padding) -> Plaintext {
         let xattrs = self.xattrs.0.clone().into_iter().collect();
         frame(&encode(&AttrsFields { mode: self.mode.0, mtime_ns: self.mtime_ns, xattrs }), padding)
     }
 
-    /// Reads an opened plaintext.
     pub fn decode(plaintext: &Plaintext) -> Result<Self, CryptoError> {
         const REFUSED: CryptoError = CryptoError::Malformed("attributes");
         let fields: AttrsFields = unframe(plaintext).ok_or(REFUSED)?;
@@ -151,7 +144,7 @@ impl Attrs {
 }
 
 impl VersionInfo {
-    /// The plaintext to be sealed.
+    /// Encodes and pads the version for encryption.
     pub fn encode(&self, padding: Padding) -> Result<Plaintext, CryptoError> {
         let inline = self.inline.as_deref();
         if inline.is_some_and(|inline| inline.len() > INLINE_BYTES_MAX) {
@@ -167,7 +160,6 @@ impl VersionInfo {
         Ok(frame(&encoding, padding))
     }
 
-    /// Reads an opened plaintext.
     pub fn decode(plaintext: &Plaintext) -> Result<Self, CryptoError> {
         const REFUSED: CryptoError = CryptoError::Malformed("version");
         let fields: VersionFields = unframe(plaintext).ok_or(REFUSED)?;
@@ -184,7 +176,7 @@ impl VersionInfo {
     }
 }
 
-/// Gives an encoding its length and its padding.
+/// Adds the length prefix and padding to an encoding.
 pub(crate) fn frame(encoding: &[u8], padding: Padding) -> Plaintext {
     let length =
         u32::try_from(encoding.len()).expect("what is framed here has bounds far below 4 GiB");
@@ -199,7 +191,7 @@ pub(crate) fn frame(encoding: &[u8], padding: Padding) -> Plaintext {
     plaintext
 }
 
-/// Reads a framed encoding; anything but zeros behind it is refused.
+/// Decodes a framed value. Rejects non-zero padding.
 pub(crate) fn unframe<T: BorshDeserialize>(plaintext: &[u8]) -> Option<T> {
     let (length, rest) = plaintext.split_first_chunk::<LENGTH_BYTES>()?;
     let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;

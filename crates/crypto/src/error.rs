@@ -1,7 +1,7 @@
-//! The one error type. Its messages say what to do, never which check failed: a caller that can be
-//! asked to open things must not become an oracle.
+//! The crate's error type. Messages never reveal which check failed, so that a caller cannot be used as a decryption
+//! oracle.
 
-/// Why something could not be sealed or opened.
+/// An encryption or decryption failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CryptoError {
     #[error("these bytes do not open here: wrong key, wrong place, or tampered with")]
@@ -16,9 +16,7 @@ pub enum CryptoError {
     Malformed(&'static str),
     #[error("{what} has at most {bytes_max} bytes")]
     TooLong {
-        /// What was too long.
         what: &'static str,
-        /// Its bound.
         bytes_max: usize,
     },
     #[error("this is not a recovery code; check it for typing errors")]

@@ -1,7 +1,7 @@
-//! Keys sealed to a member: HPKE (RFC 9180) base mode, X25519, HKDF-SHA256, AES-256-GCM, single shot.
+//! Public-key encryption of vault keys: HPKE (RFC 9180) base mode, X25519, HKDF-SHA256, AES-256-GCM, single shot.
 //!
-//! HPKE says nothing about the sender. Who gave out a vault's key is said by the signed vault record,
-//! whose commitment [`open_vault_key`] checks.
+//! Base mode does not authenticate the sender. The signed vault record does, and [`open_vault_key`] checks the key
+//! against its commitment.
 //!
 //! ```text
 //! sealed key = enc (32) ‖ ciphertext of key ‖ tag key (64) ‖ tag (16)
@@ -28,40 +28,37 @@ use crate::random::random_bytes;
 
 const ENCAPSULATED_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
-/// Bytes of a vault key sealed to one member.
+/// Size of a directory vault's key, encrypted to one member.
 pub const SEALED_VAULT_KEY_BYTES: usize = ENCAPSULATED_BYTES + DirectorySecret::BYTES + TAG_BYTES;
-/// The same where the vault is a file.
+/// Size of a file vault's key, encrypted to one member.
 pub const SEALED_FILE_KEY_BYTES: usize = ENCAPSULATED_BYTES + FileKey::BYTES + TAG_BYTES;
 const VAULT_KEY_INFO: &[u8] = b"coffer/v1/hpke/vault-key\0";
 
-/// What others seal keys to: an X25519 public key, as a user record names it.
+/// A recipient's X25519 public key, as listed in its user record.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct HpkePublicKey([u8; 32]);
 
-/// The secret half: opens what was sealed to a member.
+/// A recipient's X25519 secret key.
 #[derive(ZeroizeOnDrop)]
 pub struct HpkeSecret([u8; 32]);
 
-/// Which key is sealed, and to whom.
+/// Binds an encrypted vault key to its vault, epoch and recipient.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VaultKeyContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The vault, by its root.
+    /// The vault's root inode.
     pub vault: InodeId,
     /// The generation of the root key.
     pub epoch: u32,
-    /// The member it is sealed to.
+    /// The recipient.
     pub principal: PrincipalId,
 }
 
 impl HpkePublicKey {
-    /// Takes 32 bytes as a public key.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the key.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -74,27 +71,25 @@ impl fmt::Debug for HpkePublicKey {
 }
 
 impl HpkeSecret {
-    /// A new random key.
     pub fn generate() -> Self {
         Self(random_bytes())
     }
 
-    /// What opens the keys of the vaults below one with this root key.
+    /// Derives, from a vault's root key, the secret that decrypts the keys of nested vaults.
     pub fn of_vault(root: ObjectKey<'_>) -> Self {
         Self(*root.derive(Label::VaultHpke))
     }
 
-    /// What opens the keys of vaults that are there for everybody. It is no secret: whoever knows the cluster's id has it.
+    /// The key for vaults shared with all users. It is not secret: it is derived from the cluster ID.
     pub fn of_everybody(cluster: &ClusterId) -> Self {
         Self(*Hash::of("coffer/v1/everybody", cluster.as_bytes()).as_bytes())
     }
 
-    /// The public half.
     pub fn public_key(&self) -> HpkePublicKey {
         HpkePublicKey(X25519HkdfSha256::sk_to_pk(&self.scalar()).to_bytes().into())
     }
 
-    /// The raw secret, only for a sealed keyring or session.
+    /// The raw secret. Only for storing in an encrypted keyring or session.
     pub(crate) const fn as_secret_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -124,14 +119,14 @@ impl VaultKeyContext {
 }
 
 impl VaultKeyContext {
-    /// The same for the vault above, whose id stands in the place of a member's.
+    /// The context for encrypting to the parent vault, whose ID replaces the member's.
     pub const fn of_parent(cluster: ClusterId, vault: InodeId, epoch: u32, above: InodeId) -> Self {
         Self { cluster, vault, epoch, principal: PrincipalId::from_bytes(*above.as_bytes()) }
     }
 }
 
-/// Seals a vault's root key to one member. Refuses a public key that is no key at all (a point of
-/// small order). The caller has checked that `recipient` comes from the member's signed record.
+/// Encrypts a vault's root key to one member. Rejects small-order points. The caller must have checked that `recipient`
+/// comes from the member's signed record.
 pub fn seal_vault_key(
     recipient: &HpkePublicKey,
     context: &VaultKeyContext,
@@ -140,7 +135,7 @@ pub fn seal_vault_key(
     seal_key(recipient, &context.info(), &secret.to_plaintext())
 }
 
-/// As [`seal_vault_key`], of a file or directory.
+/// Like [`seal_vault_key`], for a file or a directory.
 pub fn seal_root_key(
     recipient: &HpkePublicKey,
     context: &VaultKeyContext,
@@ -193,7 +188,7 @@ pub(crate) fn open_key(
     opened.map(Plaintext::from).map_err(|_| CryptoError::Tampered)
 }
 
-/// Opens a vault's root key and checks it against the commitment of the signed vault record.
+/// Decrypts a vault's root key and checks it against the commitment in the signed vault record.
 pub fn open_vault_key(
     recipient: &HpkeSecret,
     context: &VaultKeyContext,
@@ -206,7 +201,7 @@ pub fn open_vault_key(
     }
 }
 
-/// As [`open_vault_key`], of a file or directory.
+/// Like [`open_vault_key`], for a file or a directory.
 pub fn open_root_key(
     recipient: &HpkeSecret,
     context: &VaultKeyContext,

@@ -1,5 +1,5 @@
-//! A user's keyring: identity, HPKE key and pins, sealed under a random keyring key, which in turn is
-//! wrapped once for each way to unlock it.
+//! A user's keyring: identity, HPKE key and pins. It is encrypted with a random keyring key, which is wrapped once per
+//! unlock method.
 //!
 //! ```text
 //! blob    = borsh { suite: u16, epoch: u64, wraps: Vec<{ kind: u8, id: [u8; 16], bytes: Vec<u8> }>, sealed: Vec<u8> }
@@ -7,10 +7,9 @@
 //! bytes   = commitment (32) ‖ AES-SIV(subkey, [suite, purpose, cluster, principal, id], keyring key (32))
 //! ```
 //!
-//! The subkey of a wrap and its commitment come from one derivation, so a wrap opens under one password
-//! only. A wrap is not bound to the epoch: changing the password must not need the recovery code.
-//! Whether a blob is the present one is said by the user record, which holds its hash and epoch; that
-//! the keys in it are the user's own, by [`OpenKeyring::verify`].
+//! A wrap's subkey and commitment come from one derivation, so only one password decrypts it. Wraps are not bound to
+//! the epoch, so that changing the password does not need the recovery code. The user record identifies the current
+//! blob by hash and epoch, and [`OpenKeyring::verify`] checks that its keys are the user's.
 
 use std::io::{self, Read as _};
 
@@ -39,61 +38,54 @@ mod recovery;
 
 pub use recovery::RecoveryCode;
 
-/// The most pins a keyring holds.
 pub const PINS_MAX: usize = 768;
-/// The most wraps a keyring has.
 pub const WRAPS_MAX: usize = 16;
-/// The largest encoded sealed keyring: 768 pins of at most 68 bytes, padded, and the wraps; as much
-/// as the payload of an op may have.
+/// Maximum size of an encrypted keyring: 768 pins of at most 68 bytes, padding and wraps. Equal to the limit for an
+/// op's payload.
 pub const KEYRING_BYTES_MAX: usize = 64 * 1024;
 
 const COMMITMENT_BYTES: usize = 32;
-/// The most former keys of a user, and the bytes of each.
+/// Maximum number of previous key sets per user.
 pub const FORMER_MAX: usize = 16;
 const FORMER_BYTES: usize = 4 * 32;
 const KEYRING_KEY_BYTES: usize = 32;
 
-/// Whose keyring it is.
+/// The user that a keyring is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeyringOwner {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The user.
     pub principal: PrincipalId,
 }
 
-/// Someone whose identity was seen once and must stay the same.
+/// Another user's identity, pinned on first use.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Pin {
-    /// The user's name.
     pub name: UserName,
-    /// The identity that name had.
     pub identity: PublicKey,
 }
 
-/// A user's secrets and what the user trusts.
+/// A user's secret keys and pinned identities.
 pub struct Keyring {
     /// Signs sessions.
     pub identity: IdentityKey,
-    /// Opens vault keys.
+    /// Decrypts vault keys.
     pub hpke: HpkeSecret,
-    /// Whom the user has met, at most [`PINS_MAX`].
+    /// Pinned identities, at most [`PINS_MAX`].
     pub pins: Vec<Pin>,
-    /// The keys before these, the oldest first.
+    /// Keys replaced by rotation, oldest first.
     pub former: Vec<FormerKeys>,
 }
 
-/// Keys that a user had before: what was sealed with them still opens.
+/// A user's keys from before a rotation, kept to decrypt older data.
 pub struct FormerKeys {
-    /// The public half of the identity.
     pub identity: PublicKey,
-    /// Opens vault keys.
+    /// Decrypts vault keys.
     pub hpke: HpkeSecret,
-    /// The root of the home.
+    /// The root key of the user's home.
     pub home: DirectorySecret,
 }
 
-/// Former keys as they are encoded behind everything else. Where there are none, there is nothing.
+/// Previous keys, encoded as a trailer with no length prefix. An empty list takes no bytes.
 #[derive(Default, Zeroize, ZeroizeOnDrop)]
 pub(crate) struct FormerFields(Vec<[u8; FORMER_BYTES]>);
 
@@ -125,7 +117,7 @@ impl BorshDeserialize for FormerFields {
 }
 
 impl FormerKeys {
-    /// The same keys once more, for a session.
+    /// Copies the keys for a session.
     pub fn copied(&self) -> Self {
         let (key, tag_key) = self.home.as_secret_bytes();
         Self {
@@ -135,7 +127,7 @@ impl FormerKeys {
         }
     }
 
-    /// Adds former keys behind an encoding.
+    /// Appends the previous keys to an encoding.
     pub(crate) fn append(former: &[Self], encoding: Vec<u8>) -> Zeroizing<Vec<u8>> {
         let mut bytes =
             Zeroizing::new(Vec::with_capacity(encoding.len() + former.len() * FORMER_BYTES));
@@ -150,7 +142,7 @@ impl FormerKeys {
     }
 }
 
-/// Opens a sealed keyring; every wrap of a keyring holds the same one.
+/// The key that encrypts a keyring. Every wrap contains the same one.
 #[derive(ZeroizeOnDrop)]
 pub struct KeyringKey([u8; KEYRING_KEY_BYTES]);
 
@@ -167,7 +159,7 @@ pub enum WrapKind {
     Device = 2,
 }
 
-/// The keyring key, wrapped for one way to unlock it.
+/// The keyring key, wrapped for one unlock method.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct KeyringWrap {
     kind: WrapKind,
@@ -175,7 +167,7 @@ pub struct KeyringWrap {
     bytes: Vec<u8>,
 }
 
-/// A keyring as servers keep it.
+/// An encrypted keyring, as stored on the servers.
 #[derive(Clone, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct SealedKeyring {
     suite: u16,
@@ -184,11 +176,9 @@ pub struct SealedKeyring {
     sealed: Vec<u8>,
 }
 
-/// An opened keyring with what is needed to seal it again.
+/// A decrypted keyring, with the key needed to re-encrypt it.
 pub struct OpenKeyring {
-    /// The keyring.
     pub keyring: Keyring,
-    /// The key it was sealed under.
     pub key: KeyringKey,
 }
 
@@ -202,13 +192,13 @@ struct KeyringFields {
 }
 
 impl Keyring {
-    /// The keys of a new user, who trusts nobody yet.
+    /// Generates the keys of a new user, with no pins.
     pub fn generate() -> Self {
         let (identity, hpke) = (IdentityKey::generate(), HpkeSecret::generate());
         Self { identity, hpke, pins: Vec::new(), former: Vec::new() }
     }
 
-    /// New keys for the same user, whose home had this root key so far.
+    /// Rotates the user's keys. `home` is the outgoing root key of the user's home.
     pub fn renewed(&self, home: DirectorySecret) -> Self {
         let hpke = HpkeSecret::from_secret_bytes(self.hpke.as_secret_bytes());
         let latest = FormerKeys { identity: self.identity.public_key(), hpke, home };
@@ -216,7 +206,7 @@ impl Keyring {
         Self { pins: self.pins.clone(), former, ..Self::generate() }
     }
 
-    /// The public halves, as the user record must name them.
+    /// The public keys, which must match the user record.
     pub fn public_keys(&self) -> (PublicKey, HpkePublicKey) {
         (self.identity.public_key(), self.hpke.public_key())
     }
@@ -242,12 +232,11 @@ impl Keyring {
 }
 
 impl KeyringKey {
-    /// The random key of a new keyring.
     pub fn generate() -> Self {
         Self(random_bytes())
     }
 
-    /// Wraps the key for the password that gave this export key.
+    /// Wraps the key with a password's OPAQUE export key.
     pub fn wrap_for_password(&self, owner: &KeyringOwner, export_key: &ExportKey) -> KeyringWrap {
         self.wrap(owner, random_bytes(), &WrapKeys::of_password(export_key))
     }
@@ -276,15 +265,14 @@ impl SealedKeyring {
         self.wraps.contains(&KeyringWrap::signed_answers_mark())
     }
 
-    /// Adds that mark, unless it is there.
+    /// Adds the [`KeyringWrap::signed_answers_mark`] if it is missing.
     pub fn require_signed_answers(&mut self) {
         if !self.requires_signed_answers() && self.wraps.len() < WRAPS_MAX {
             self.wraps.push(KeyringWrap::signed_answers_mark());
         }
     }
 
-    /// Seals a keyring under its key. The first epoch is 1. Refuses two wraps of one kind: a keyring
-    /// opens under one password and one recovery code.
+    /// Encrypts a keyring. The first epoch is 1. Rejects a second password or recovery wrap.
     pub fn seal(
         owner: &KeyringOwner,
         epoch: u64,
@@ -300,7 +288,7 @@ impl SealedKeyring {
         Ok(Self { suite: SUITE, epoch, wraps, sealed })
     }
 
-    /// Reads the blob that travels beside the user record.
+    /// Decodes the blob that accompanies the user record.
     pub fn decode(blob: &[u8]) -> Result<Self, CryptoError> {
         const REFUSED: CryptoError = CryptoError::Malformed("keyring");
         if blob.len() > KEYRING_BYTES_MAX {
@@ -314,7 +302,6 @@ impl SealedKeyring {
         }
     }
 
-    /// The blob.
     pub fn encode(&self) -> Vec<u8> {
         encode(self)
     }
@@ -324,12 +311,12 @@ impl SealedKeyring {
         payload_hash(&self.encode())
     }
 
-    /// Which of the user's keyrings this is; the user record holds it too.
+    /// The keyring's revision number, which the user record also holds.
     pub fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// Opens the keyring with what the login gave.
+    /// Decrypts the keyring with the export key from a login.
     pub fn open_with_password(
         &self,
         owner: &KeyringOwner,
@@ -338,7 +325,7 @@ impl SealedKeyring {
         self.open(owner, &WrapKeys::of_password(export_key))
     }
 
-    /// Opens the keyring with the recovery code.
+    /// Decrypts the keyring with the recovery code.
     pub fn open_with_recovery(
         &self,
         owner: &KeyringOwner,
@@ -367,7 +354,7 @@ impl SealedKeyring {
         self.with_wrap(owner, open, open.key.wrap_for_recovery(owner, code))
     }
 
-    /// The next epoch of this keyring, with changed content (new pins) behind the same wraps.
+    /// The next epoch of this keyring, with new content (pins) and the same wraps.
     pub fn with_content(
         &self,
         owner: &KeyringOwner,
@@ -407,8 +394,7 @@ impl SealedKeyring {
 }
 
 impl OpenKeyring {
-    /// Checks that the keys in the keyring are the ones the user record names. Before that, nothing
-    /// may be signed with them and nothing sealed to them.
+    /// Checks that the keyring's keys match the user record. Call this before signing with them or encrypting to them.
     pub fn verify(&self, identity: &PublicKey, hpke: &HpkePublicKey) -> Result<(), CryptoError> {
         if self.keyring.public_keys() == (*identity, *hpke) {
             Ok(())
@@ -418,7 +404,7 @@ impl OpenKeyring {
     }
 }
 
-/// How one wrap is sealed: an AES-SIV key (64 bytes) and a commitment (32) from one derivation.
+/// The keys of one wrap: an AES-SIV key (64 bytes) and a commitment (32 bytes), derived together.
 struct WrapKeys {
     kind: WrapKind,
     purpose: Purpose,
@@ -467,8 +453,7 @@ fn with_keyring_slot<T>(
     })
 }
 
-/// A list of wraps in which a server could hide a second password would be a keyring that opens under
-/// both.
+/// Allows at most one wrap per secret, so that a server cannot add a second password.
 fn wraps_are_sound(wraps: &[KeyringWrap]) -> bool {
     let count = |kind| wraps.iter().filter(|wrap| wrap.kind == kind).count();
     wraps.len() <= WRAPS_MAX && count(WrapKind::Password) <= 1 && count(WrapKind::Recovery) <= 1

@@ -1,7 +1,7 @@
-//! The keys of the tree, and how everything else is derived from them.
+//! File and directory keys, and key derivation.
 //!
-//! Every directory and every file has one random (or derived) 32-byte key, and nothing is ever sealed
-//! under that key itself: each use has a subkey, HKDF-Expand with SHA-512 under a label of its own.
+//! Every directory and file has one random or derived 32-byte key. It is never used for encryption directly: each
+//! purpose has a subkey, derived with HKDF-Expand (SHA-512) under its own label.
 
 use coffer_model::SUITE;
 use coffer_model::encoding::encode;
@@ -16,7 +16,7 @@ use crate::error::CryptoError;
 use crate::plaintext::Plaintext;
 use crate::random::random_bytes;
 
-/// One use of a key. The text is the first part of the HKDF info.
+/// The purpose of a subkey. Its label is the first part of the HKDF info.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Label {
     FileKey,
@@ -39,8 +39,8 @@ pub(crate) enum Label {
     Path,
 }
 
-/// Every label a subkey is derived under, and what the subkey does. No label is a prefix of another
-/// that is followed by the separator, so no two infos are equal.
+/// Every derivation label and its purpose. A zero byte follows the label in the HKDF info, so different labels never
+/// produce the same info.
 pub const LABELS: [(&str, &str); 18] = [
     ("coffer/v1/key/file", "directory key → the key of a new file, by its write id"),
     ("coffer/v1/key/directory", "directory key → the key of a new directory, by its write id"),
@@ -71,16 +71,15 @@ impl Label {
     }
 }
 
-/// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ about). The key is uniformly random already, so there is
-/// no extract step.
+/// HKDF-Expand(SHA-512, key, label ‖ 0x00 ‖ about). The key is already uniformly random, so there is no extract step.
 pub(crate) fn derive<const N: usize>(key: &[u8], label: Label, about: &[u8]) -> Zeroizing<[u8; N]> {
     let mut derived = Zeroizing::new([0u8; N]);
     expand(key, &[label.text().as_bytes(), &[0], about], derived.as_mut_slice());
     derived
 }
 
-/// HKDF-Expand with SHA-512 for keys of up to 64 bytes. HMAC pads a short key with zeros to its
-/// block, so filling up here changes nothing but satisfies the library, which wants 64 bytes.
+/// HKDF-Expand with SHA-512 for keys of up to 64 bytes. The library requires 64 bytes; HMAC zero-pads short keys
+/// anyway, so padding here does not change the result.
 pub(crate) fn expand(key: &[u8], info: &[&[u8]], derived: &mut [u8]) {
     let mut padded = Zeroizing::new([0u8; 64]);
     padded[..key.len()].copy_from_slice(key);
@@ -90,8 +89,7 @@ pub(crate) fn expand(key: &[u8], info: &[&[u8]], derived: &mut [u8]) {
         .expect("far fewer than 255 blocks are asked for");
 }
 
-/// A directory's secrets: the key of its present generation, and the key that names are looked up
-/// by, which stays the same as long as the directory lives.
+/// A directory's secrets: the key of its current generation, and the tag key for name lookups, which is never rotated.
 #[derive(ZeroizeOnDrop)]
 pub struct DirectorySecret {
     key: [u8; 32],
@@ -102,33 +100,30 @@ pub struct DirectorySecret {
 #[derive(ZeroizeOnDrop)]
 pub struct FileKey([u8; 32]);
 
-/// What a directory's entry wraps.
+/// The secret wrapped in a directory entry.
 pub enum ChildSecret {
-    /// The secrets of a directory below.
     Directory(DirectorySecret),
     /// The key of a file or symlink.
     File(FileKey),
 }
 
-/// The key of an object, where it does not matter of which kind it is.
+/// A borrowed key of either a directory or a file.
 #[derive(Clone, Copy)]
 pub enum ObjectKey<'a> {
-    /// A directory's.
     Directory(&'a DirectorySecret),
-    /// A file's or symlink's.
     File(&'a FileKey),
 }
 
 impl DirectorySecret {
-    /// Bytes of both keys together.
+    /// Combined size of both keys.
     pub(crate) const BYTES: usize = 64;
 
-    /// Takes both keys, from a keyring or session that was opened.
+    /// Restores the secrets from a decrypted keyring or session.
     pub(crate) const fn from_secret_bytes(key: &[u8; 32], tag_key: &[u8; 32]) -> Self {
         Self { key: *key, tag_key: *tag_key }
     }
 
-    /// Both keys, only for a sealed keyring or session.
+    /// Both raw keys. Only for storing in an encrypted keyring or session.
     pub(crate) const fn as_secret_bytes(&self) -> (&[u8; 32], &[u8; 32]) {
         (&self.key, &self.tag_key)
     }
@@ -138,19 +133,18 @@ impl DirectorySecret {
         Self { key: random_bytes(), tag_key: random_bytes() }
     }
 
-    /// The next generation of this directory: a new random key, the same tag key, so that names keep
-    /// their place.
+    /// The next generation: a new random key with the same tag key, so that name tags stay valid.
     pub fn renewed(&self) -> Self {
         Self { key: random_bytes(), tag_key: self.tag_key }
     }
 
-    /// The key of the file that this write creates here. An interrupted upload needs only its write
-    /// id to go on with the same bytes.
+    /// Derives the key of the file that `write` creates in this directory. An interrupted upload needs only its write
+    /// ID to resume with the same ciphertext.
     pub fn file_key_for(&self, write: &WriteId) -> FileKey {
         FileKey(*derive(&self.key, Label::FileKey, write.as_bytes()))
     }
 
-    /// The secrets of the directory that this write creates here.
+    /// Derives the secrets of the subdirectory that `write` creates.
     pub fn directory_for(&self, write: &WriteId) -> Self {
         Self {
             key: *derive(&self.key, Label::DirectoryKey, write.as_bytes()),
@@ -158,12 +152,12 @@ impl DirectorySecret {
         }
     }
 
-    /// The inode id of whatever this write creates here.
+    /// Derives the ID of the inode that `write` creates.
     pub fn inode_for(&self, write: &WriteId) -> InodeId {
         InodeId::from_bytes(*derive(&self.key, Label::InodeId, write.as_bytes()))
     }
 
-    /// What the signed vault record says about its root key, so that no member can be handed another.
+    /// The key commitment in the signed vault record, which prevents key substitution.
     pub fn commitment(&self, cluster: &ClusterId, vault: &InodeId, epoch: u32) -> Hash {
         let committed =
             Zeroizing::new(encode(&(SUITE, cluster, vault, epoch, self.key, self.tag_key)));
@@ -194,7 +188,7 @@ impl DirectorySecret {
         &self.tag_key
     }
 
-    /// Both keys, for sealing: `key ‖ tag key`.
+    /// Encodes `key ‖ tag key` for encryption.
     pub(crate) fn to_plaintext(&self) -> Plaintext {
         let mut plaintext = Plaintext::with_capacity(Self::BYTES);
         plaintext.extend(&self.key);
@@ -210,15 +204,14 @@ impl DirectorySecret {
 }
 
 impl FileKey {
-    /// Bytes of the key.
     pub(crate) const BYTES: usize = 32;
 
-    /// The next generation of a file's key.
+    /// Generates a random key for the file's next generation.
     pub fn generate() -> Self {
         Self(random_bytes())
     }
 
-    /// As [`DirectorySecret::commitment`], of a file that is a vault.
+    /// Like [`DirectorySecret::commitment`], for a shared file.
     pub fn commitment(&self, cluster: &ClusterId, vault: &InodeId, epoch: u32) -> Hash {
         let committed = Zeroizing::new(encode(&(SUITE, cluster, vault, epoch, self.0)));
         Hash::of("coffer/v1/vault-key-commitment", &committed)
@@ -240,7 +233,6 @@ impl FileKey {
 }
 
 impl ChildSecret {
-    /// The key, whichever kind it is.
     pub fn object_key(&self) -> ObjectKey<'_> {
         match self {
             Self::Directory(secret) => ObjectKey::Directory(secret),
@@ -250,7 +242,7 @@ impl ChildSecret {
 }
 
 impl ObjectKey<'_> {
-    /// The next generation of the same keys.
+    /// Generates the object's next key generation.
     pub fn renewed(self) -> ChildSecret {
         match self {
             Self::Directory(secret) => ChildSecret::Directory(secret.renewed()),
@@ -258,7 +250,7 @@ impl ObjectKey<'_> {
         }
     }
 
-    /// What the signed record of a vault says about its root key, so that no member can be handed another.
+    /// The key commitment in the signed vault record, which prevents key substitution.
     pub fn commitment(self, cluster: &ClusterId, vault: &InodeId, epoch: u32) -> Hash {
         match self {
             Self::Directory(secret) => secret.commitment(cluster, vault, epoch),

@@ -1,14 +1,15 @@
-//! What only an edge may do: derive keys, seal and open names, attributes, versions and chunks, wrap
-//! keys for children and members, keep a user's keyring, and log in without showing the password.
+//! Client-side cryptography: key derivation, encryption of names, attributes, versions and chunks, key wrapping,
+//! keyrings, and the client's half of OPAQUE login.
 //!
-//! There is no IO here and no clock; the only outside world is the operating system's random source.
-//! This is the one crate that knows AEAD, HPKE and OPAQUE libraries. The byte formats are specified
-//! in `docs/formats/keys-and-sealing.md`, and `testdata/coffer_v1.json` holds their vectors.
+//! The crate does no I/O and reads no clock; it uses only the operating system's random source. No other crate uses
+//! AEAD, HPKE or OPAQUE libraries. The formats are specified in `docs/formats/keys-and-sealing.md`, with test vectors
+//! in `testdata/coffer_v1.json`.
 //!
-//! Three rules hold everywhere. Every key has one use: a subkey is derived under a label of its own
-//! ([`keys::LABELS`]), and every sealed value carries its purpose and its place as associated data, so
-//! that nothing opens in another slot. Opening fails with one uniform error and releases no byte.
-//! Secret types are wiped when dropped and have neither `Debug` nor `Clone` nor equality:
+//! Three rules apply throughout:
+//! - Every key has one purpose. Each subkey has its own label ([`keys::LABELS`]), and each ciphertext has its purpose
+//!   and context as associated data, so it cannot be decrypted elsewhere.
+//! - Decryption fails with one uniform error and releases no plaintext.
+//! - Secret types are zeroised on drop and implement neither `Debug`, `Clone` nor equality.
 //!
 //! ```compile_fail,E0277
 //! let secret = coffer_crypto::keys::DirectorySecret::generate();

@@ -1,4 +1,4 @@
-//! Encrypts what a user's machine keeps on its own disk, with a key that only a login provides.
+//! Encrypts client state on the local disk, with a key that requires a login.
 
 use zeroize::Zeroizing;
 
@@ -8,7 +8,7 @@ use crate::hpke::HpkeSecret;
 use crate::plaintext::Plaintext;
 use crate::random::random_bytes;
 
-/// The key of the record of a user's changes.
+/// The key of the local record of a user's changes.
 pub struct LocalKey(Zeroizing<[u8; 32]>);
 
 impl LocalKey {

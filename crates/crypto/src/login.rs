@@ -1,9 +1,8 @@
-//! The client's half of login: OPAQUE (RFC 9807) over ristretto255 with SHA-512 and 3DH. The password
-//! never leaves this module; what the server keeps does not let it guess without one Argon2id a guess.
+//! The client's half of login: OPAQUE (RFC 9807) over ristretto255 with SHA-512 and 3DH. The password never leaves this
+//! module, and each offline guess against the server's record costs one Argon2id.
 //!
-//! The server's half lives with the metadata members. It uses the same suite with no key stretching of
-//! its own (the stretching is the client's), and must agree on [`CONTEXT`], [`client_identifier`],
-//! [`server_identifier`] and [`credential_identifier`].
+//! The server's half runs on the metadata members. It uses the same suite without key stretching, and must agree on
+//! [`CONTEXT`], [`client_identifier`], [`server_identifier`] and [`credential_identifier`].
 //!
 //! The two `finish` functions take a quarter of a second and 64 MiB: run them off the event loop.
 
@@ -43,40 +42,38 @@ pub fn server_identifier(cluster: &ClusterId) -> Vec<u8> {
     [b"coffer".as_slice(), cluster.as_bytes()].concat()
 }
 
-/// Bytes of the credential id that a login record begins with, before OPAQUE's own record.
+/// Size of the credential ID that precedes OPAQUE's own record in a login record.
 pub const CREDENTIAL_BYTES: usize = 16;
 
-/// What the server derives a user's OPRF key from: the user's name. Where the password has a credential id, a zero byte
-/// and the id follow.
+/// The server's input for deriving a user's OPRF key: the user name. If the password has a credential ID, the server
+/// appends a zero byte and that ID.
 pub fn credential_identifier(name: &UserName) -> &[u8] {
     name.as_str().as_bytes()
 }
 
-/// Who logs in where.
+/// The cluster and user of a login.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LoginIdentity {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The user.
     pub name: UserName,
 }
 
-/// A typed password in Unicode form NFC, so that it is the same on every keyboard.
+/// A password, normalised to Unicode NFC so that it is the same on every keyboard.
 #[derive(ZeroizeOnDrop)]
 pub struct Password(String);
 
-/// What a right password gives, at registration and at every login: the key that unlocks the keyring.
+/// OPAQUE's export key, which unlocks the keyring. Registration and every successful login produce the same one.
 #[derive(ZeroizeOnDrop)]
 pub struct ExportKey([u8; 64]);
 
-/// A registration waiting for the server's answer.
+/// A registration awaiting the server's response.
 pub struct RegistrationState(ClientRegistration<Suite>);
 
-/// A login waiting for the server's answer.
+/// A login awaiting the server's response.
 pub struct LoginState(ClientLogin<Suite>);
 
 impl Password {
-    /// Takes what was typed.
+    /// Normalises a password and checks its length.
     pub fn new(typed: &str) -> Result<Self, CryptoError> {
         const TOO_LONG: CryptoError =
             CryptoError::TooLong { what: "a password", bytes_max: PASSWORD_BYTES_MAX };
@@ -86,7 +83,7 @@ impl Password {
         if typed.len() > PASSWORD_BYTES_MAX {
             return Err(TOO_LONG);
         }
-        // NFC makes no text more than three times as long, so the string never moves.
+        // NFC expands text at most threefold, so the string never reallocates and leaves no copy.
         let mut normal = Self(String::with_capacity(typed.len() * 3));
         normal.0.extend(typed.nfc());
         if normal.0.len() > PASSWORD_BYTES_MAX { Err(TOO_LONG) } else { Ok(normal) }
@@ -105,7 +102,7 @@ impl ExportKey {
     }
 }
 
-/// Starts a registration (or a change of password): the state to keep and the message to send.
+/// Starts a registration or password change. Returns the client state and the request message.
 pub fn registration_start(
     password: &Password,
 ) -> Result<(RegistrationState, Vec<u8>), CryptoError> {
@@ -114,7 +111,7 @@ pub fn registration_start(
     Ok((RegistrationState(started.state), started.message.serialize().to_vec()))
 }
 
-/// Finishes a registration: the login record for the server to keep, and the export key. Slow.
+/// Finishes a registration. Returns the login record for the server and the export key. Slow.
 pub fn registration_finish(
     state: RegistrationState,
     password: &Password,
@@ -136,14 +133,14 @@ pub fn registration_finish(
     Ok((finished.message.serialize().to_vec(), export_key))
 }
 
-/// Starts a login: the state to keep and the message to send.
+/// Starts a login. Returns the client state and the request message.
 pub fn login_start(password: &Password) -> Result<(LoginState, Vec<u8>), CryptoError> {
     let started = ClientLogin::<Suite>::start(&mut OsRandom, password.0.as_bytes())
         .map_err(|_| CryptoError::Malformed("password"))?;
     Ok((LoginState(started.state), started.message.serialize().to_vec()))
 }
 
-/// Finishes a login: the message that proves it to the server, and the export key. Slow.
+/// Finishes a login. Returns the proof for the server and the export key. Slow.
 pub fn login_finish(
     state: LoginState,
     password: &Password,
@@ -168,7 +165,7 @@ pub fn login_finish(
     Ok((finished.message.serialize().to_vec(), export_key))
 }
 
-/// The suite. Its hash is the one of the library's own generation of crates.
+/// The OPAQUE cipher suite. It uses the `sha2` version that `opaque-ke` depends on.
 struct Suite;
 
 impl CipherSuite for Suite {
@@ -177,8 +174,8 @@ impl CipherSuite for Suite {
     type Ksf = Stretching;
 }
 
-/// Argon2id with costs that no server and no configuration chooses. The salt is all zeros, as RFC 9807
-/// has it: what is stretched is already different for every user.
+/// Argon2id with fixed costs that neither a server nor configuration can change. The salt is all zeros, as in RFC 9807:
+/// the input is already unique per user.
 #[derive(Default)]
 struct Stretching;
 

@@ -1,4 +1,5 @@
-//! Names: found by a keyed tag, shown from a sealed copy, and the two are checked against each other.
+//! File name encryption. Lookups use a keyed tag, listings decrypt the name, and the two are checked against each
+//! other.
 //!
 //! ```text
 //! sealed name = random (16) ‖ AES-SIV(subkey of the directory key,
@@ -16,36 +17,35 @@ use crate::plaintext::Plaintext;
 use crate::siv::{Purpose, SIV_BYTES, Slot};
 
 const RANDOM_BYTES: usize = 16;
-/// What a name with its length byte is padded to.
+/// The sizes to which a name and its length byte are padded.
 pub const NAME_BUCKETS: [usize; 4] = [32, 64, 128, 256];
-/// The longest sealed name.
+/// Maximum size of an encrypted name.
 pub const SEALED_NAME_BYTES_MAX: usize = RANDOM_BYTES + SIV_BYTES + NAME_BUCKETS[3];
 
-/// Where a name stands and what it points at.
+/// The directory entry that an encrypted name is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NameContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The directory the name is in.
+    /// The parent directory.
     pub directory: InodeId,
-    /// The inode it points at.
+    /// The inode that the entry points to.
     pub inode: InodeId,
 }
 
 impl DirectorySecret {
-    /// What `name` is looked up by in this directory. The same name elsewhere has an unrelated tag.
+    /// The lookup tag of `name`. The same name in another directory has an unrelated tag.
     pub fn name_tag(&self, name: &FileName) -> NameTag {
         NameTag::from_bytes(
             *blake3::keyed_hash(self.tag_key(), name.as_str().as_bytes()).as_bytes(),
         )
     }
 
-    /// Seals a name; `random` makes the same name, given again, look different.
+    /// Encrypts a name. `random` makes repeated uses of a name unlinkable.
     pub fn seal_name(&self, context: &NameContext, random: &[u8; 16], name: &FileName) -> Vec<u8> {
         self.name_slot(context, random, |slot| slot.seal(random, &padded(name)))
     }
 
-    /// Opens a name and checks that it is the one the entry was found under.
+    /// Decrypts a name and checks it against the entry's tag.
     pub fn open_name(
         &self,
         context: &NameContext,

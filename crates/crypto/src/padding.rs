@@ -1,20 +1,18 @@
-//! Padding: lengths are rounded up, so that what a server sees says less. Padmé (Nikitin et al., 2019)
-//! keeps as many leading bits of a length as the length has bits of bits: at most 12 % more bytes, and
-//! O(log log n) bits of the length are seen. What it hides and what not stands in the threat model.
+//! Length padding, which limits what servers learn from sizes. Padmé (Nikitin et al., 2019) adds at most 12 % and leaks
+//! O(log log n) bits of a length. See the threat model for what remains visible.
 
 /// Whether lengths are padded; a vault may turn it off.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Padding {
-    /// Up to the next bucket.
+    /// Round up to the next bucket.
     Bucket,
-    /// Not at all.
     None,
 }
 
-/// What the plaintext of a file's last chunk is padded to with zeros, at the least.
+/// Minimum padded size of a file's last chunk.
 pub const CHUNK_BYTES_MIN: usize = 256;
 
-/// How long the plaintext of a chunk of `length` bytes becomes, in a file of slots of `class_bytes`.
+/// The padded size of a chunk of `length` bytes, in a file whose slots have `class_bytes`.
 pub fn padded_len(length: usize, class_bytes: usize) -> usize {
     bucket(length, CHUNK_BYTES_MIN).min(class_bytes).max(length)
 }
@@ -72,7 +70,8 @@ mod tests {
 
     const SLOT: usize = 1 << 20;
 
-    /// What servers see of a directory: kinds and stored lengths, without names. Notes the length of each file.
+    /// Hashes what servers see of a directory: types and stored lengths, without names. Appends each file's length to
+    /// `lengths`.
     fn seen(directory: &Path, lengths: &mut Vec<usize>) -> [u8; 32] {
         let mut entries = Vec::new();
         for entry in std::fs::read_dir(directory).unwrap() {
@@ -91,7 +90,7 @@ mod tests {
         *blake3::hash(&entries.concat()).as_bytes()
     }
 
-    /// How many values no other is equal to.
+    /// Counts the values that occur exactly once.
     fn alone<T: Ord>(values: impl IntoIterator<Item = T>) -> usize {
         let mut crowds = BTreeMap::<T, usize>::new();
         for value in values {
@@ -100,7 +99,7 @@ mod tests {
         crowds.values().filter(|crowd| **crowd == 1).count()
     }
 
-    /// The foreign crates of this workspace, as their folders are called.
+    /// The directory names of this workspace's third-party crates.
     fn foreign_crates() -> BTreeSet<String> {
         let lock = include_str!("../../../Cargo.lock");
         let value = |line: &str| line.split('"').nth(1).unwrap().to_owned();
@@ -113,8 +112,8 @@ mod tests {
             .collect()
     }
 
-    /// Goal: stored lengths do not tell which of many known files somebody keeps. Method: the sources of all foreign crates
-    /// are the known files. Whole trees are told by their shape, which the threat model says.
+    /// Stored lengths rarely identify a known file. The corpus is the source of all third-party crates. Whole trees
+    /// remain identifiable by shape, as the threat model states.
     #[test]
     fn a_known_file_is_one_of_many() {
         let cargo = std::env::var_os("CARGO_HOME").map(PathBuf::from);
@@ -123,7 +122,7 @@ mod tests {
         for registry in std::fs::read_dir(cargo.join("registry/src")).unwrap() {
             for tree in std::fs::read_dir(registry.unwrap().path()).unwrap() {
                 let tree = tree.unwrap();
-                // Others are there for other projects, often in several versions.
+                // Skip the crates of other projects, which are often near duplicates.
                 if known.contains(tree.file_name().to_str().unwrap()) {
                     trees.push(seen(&tree.path(), &mut lengths));
                 }
@@ -137,8 +136,8 @@ mod tests {
         println!(
             "{files} files: {padded} are told by length, {plain} without padding; {told} of {count} trees"
         );
-        // Where this rises, docs/threat-model.md promises too much.
+        // docs/threat-model.md relies on this bound.
         assert!(padded * 500 < files, "{padded} of {files}");
-        assert!(plain * 10 > files, "the files are too much alike to show anything: {plain}");
+        assert!(plain * 10 > files, "the corpus has too few unique lengths: {plain}");
     }
 }

@@ -17,16 +17,14 @@ use crate::siv::{Purpose, Slot};
 
 const RANDOM_BYTES: usize = 16;
 
-/// Which vault has the path.
+/// The vault that an encrypted path is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PathContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The vault.
     pub vault: InodeId,
 }
 
-/// Seals a path with the root key of this generation; `random` makes a path that was set before look different.
+/// Encrypts a path with the root key of `generation`. `random` makes repeated paths unlinkable.
 pub fn seal_path(
     root: ObjectKey<'_>,
     generation: u32,
@@ -39,12 +37,12 @@ pub fn seal_path(
     slot(root, context, random, |slot| slot.seal(&prefix, &framed))
 }
 
-/// The generation of the root key that a path was sealed with.
+/// The generation of the root key that encrypted a path.
 pub fn path_generation(sealed: &[u8]) -> Option<u32> {
     sealed.first_chunk().map(|generation| u32::from_le_bytes(*generation))
 }
 
-/// Opens a path.
+/// Decrypts a path.
 pub fn open_path(
     root: ObjectKey<'_>,
     context: &PathContext,
@@ -72,7 +70,6 @@ mod tests {
     use super::*;
     use crate::keys::tests::{directory, file};
 
-    /// Goal: a path opens with the key and in the vault that it was sealed for, and nowhere else.
     #[test]
     fn a_path_is_bound_to_its_vault() {
         let context = PathContext {

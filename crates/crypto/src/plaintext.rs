@@ -1,19 +1,19 @@
-//! Opened bytes. They are wiped when dropped, and cannot be printed, copied or serialised by accident.
+//! A plaintext buffer that is zeroised on drop and cannot be printed, copied or serialised by accident.
 
 use std::ops::Deref;
 
 use zeroize::optimization_barrier;
 
-/// Plaintext that was just opened or is about to be sealed.
+/// Bytes that were just decrypted or are about to be encrypted.
 pub struct Plaintext(Vec<u8>);
 
 impl Plaintext {
-    /// Takes the bytes out; from here on wiping them is up to the caller.
+    /// Returns the bytes. The caller becomes responsible for zeroising them.
     pub fn into_vec(mut self) -> Vec<u8> {
         std::mem::take(&mut self.0)
     }
 
-    /// Drops everything from `length` on, wiping it: padding, usually.
+    /// Truncates to `length`, zeroising the removed bytes.
     pub fn truncate(&mut self, length: usize) {
         if let Some(rest) = self.0.get_mut(length..) {
             wipe(rest);
@@ -21,7 +21,7 @@ impl Plaintext {
         }
     }
 
-    /// Grows with zeros up to `length`; a longer plaintext stays as it is.
+    /// Pads with zeros to at least `length`.
     pub(crate) fn pad(&mut self, length: usize) {
         if length > self.0.len() {
             // A reallocation would leave the old buffer unwiped.
@@ -35,7 +35,7 @@ impl Plaintext {
         &mut self.0
     }
 
-    /// Room for `capacity` bytes; pushing more would leave unwiped copies.
+    /// Never grow beyond `capacity`: a reallocation would leave a copy that is not zeroised.
     pub(crate) fn with_capacity(capacity: usize) -> Self {
         Self(Vec::with_capacity(capacity))
     }
@@ -45,7 +45,7 @@ impl Plaintext {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Grows by `length` zeros, and gives them to be written over.
+    /// Appends `length` zeros and returns them for writing.
     pub(crate) fn grow(&mut self, length: usize) -> &mut [u8] {
         let start = self.0.len();
         debug_assert!(self.0.capacity() - start >= length, "plaintext would move");
@@ -80,8 +80,7 @@ impl Drop for Plaintext {
     }
 }
 
-/// Zeroes at memset speed. `Zeroize` writes byte by byte, which on a 1 MiB chunk costs half as much
-/// as opening it.
+/// Zeroises at memset speed. `Zeroize` writes byte by byte, which for a 1 MiB chunk costs half as much as decryption.
 fn wipe(bytes: &mut [u8]) {
     bytes.fill(0);
     optimization_barrier(bytes);

@@ -3,7 +3,7 @@
 use coffer_model::id::{InodeId, PrincipalId, RequestId, WriteId};
 use opaque_ke::rand::{CryptoRng, Error, RngCore};
 
-/// `N` bytes nobody can predict.
+/// `N` cryptographically secure random bytes.
 pub fn random_bytes<const N: usize>() -> [u8; N] {
     let mut bytes = [0u8; N];
     getrandom::fill(&mut bytes)
@@ -31,7 +31,7 @@ pub fn principal_id() -> PrincipalId {
     PrincipalId::from_bytes(random_bytes())
 }
 
-/// The same source in the shape OPAQUE's library wants it.
+/// Adapts the system's random source to the traits that the OPAQUE library requires.
 pub(crate) struct OsRandom;
 
 impl CryptoRng for OsRandom {}

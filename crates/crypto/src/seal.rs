@@ -1,5 +1,4 @@
-//! Small sealed values: attributes, and what a version carries beside its manifest. What the plaintext
-//! means is said by [`crate::content`].
+//! Encryption of attributes and version metadata. [`crate::content`] defines the plaintext.
 //!
 //! ```text
 //! sealed attributes = random (16) ‖ AES-SIV(subkey of the object's key,
@@ -15,32 +14,29 @@ use crate::plaintext::Plaintext;
 use crate::siv::{Purpose, SIV_BYTES, Slot};
 
 const RANDOM_BYTES: usize = 16;
-/// How much longer sealed attributes are than their plaintext.
+/// Ciphertext overhead of attributes.
 pub const ATTRS_OVERHEAD_BYTES: usize = RANDOM_BYTES + SIV_BYTES;
-/// How much longer a sealed version is than its plaintext.
+/// Ciphertext overhead of version metadata.
 pub const VERSION_OVERHEAD_BYTES: usize = SIV_BYTES;
 
-/// Whose attributes these are.
+/// The inode that encrypted attributes are bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct AttrsContext {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The file, directory or symlink.
     pub inode: InodeId,
 }
 
-/// Whose version this is, and which write made it.
+/// The inode and write that encrypted version metadata is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct VersionContext {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The file or symlink.
     pub inode: InodeId,
-    /// The write.
     pub write: WriteId,
 }
 
-/// Seals attributes; `random` makes attributes that were set before look different.
+/// Encrypts attributes. `random` makes repeated values unlinkable.
 pub fn seal_attrs(
     key: ObjectKey<'_>,
     context: &AttrsContext,
@@ -52,7 +48,7 @@ pub fn seal_attrs(
         .seal(random, plaintext)
 }
 
-/// Opens attributes.
+/// Decrypts attributes.
 pub fn open_attrs(
     key: ObjectKey<'_>,
     context: &AttrsContext,
@@ -63,7 +59,7 @@ pub fn open_attrs(
     Slot { key: key.derive(Label::Attrs), purpose: Purpose::Attrs, place: &place }.open(body)
 }
 
-/// Seals what a version carries. The same write gives the same bytes.
+/// Encrypts version metadata. Deterministic for a given write.
 pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -> Vec<u8> {
     let VersionContext { cluster, inode, write } = context;
     let place = [&cluster.as_bytes()[..], inode.as_bytes(), write.as_bytes()];
@@ -71,7 +67,7 @@ pub fn seal_version(key: &FileKey, context: &VersionContext, plaintext: &[u8]) -
         .seal(&[], plaintext)
 }
 
-/// Opens what a version carries.
+/// Decrypts version metadata.
 pub fn open_version(
     key: &FileKey,
     context: &VersionContext,

@@ -1,8 +1,7 @@
-//! What a session needs between commands, and how it is kept: on the user's machine in a file only the
-//! user can read, at a gateway sealed under a bearer token that only the caller has.
+//! Session secrets and their storage: locally in a file that only the user can read, or for a gateway encrypted under a
+//! bearer token that only the caller has.
 //!
-//! The identity is not part of it: a session can read and write until it expires, and then needs the
-//! password again.
+//! The identity key is not included: a session can read and write until it expires, and then needs the password again.
 //!
 //! ```text
 //! secrets = framed borsh { session: [u8; 32], hpke: [u8; 32], pins: Vec<{ name: String, identity: [u8; 32] }> }
@@ -37,22 +36,22 @@ const TOKEN_PREFIX: &str = "coffer_";
 const TOKEN_KEY_BYTES: usize = 32;
 /// The certificate hash and the key.
 const TOKEN_BYTES: usize = 32 + TOKEN_KEY_BYTES;
-/// The version of a session as a gateway keeps it.
+/// Format version of an encrypted gateway session.
 const FORMAT: u8 = 1;
 
 /// The unlocked keys of one session.
 pub struct SessionSecrets {
     /// Signs bundles and proofs.
     pub key: SessionKey,
-    /// Opens vault keys.
+    /// Decrypts vault keys.
     pub hpke: HpkeSecret,
-    /// Whom the user has met.
+    /// Pinned identities.
     pub pins: Vec<Pin>,
-    /// The keys that the user had before, the oldest first.
+    /// Keys replaced by rotation, oldest first.
     pub former: Vec<FormerKeys>,
 }
 
-/// What a caller of the files API presents: which session, and the key that opens it.
+/// The credential of the files API: a session's certificate hash and the key that decrypts the session.
 #[derive(ZeroizeOnDrop)]
 pub struct BearerToken {
     #[zeroize(skip)]
@@ -60,24 +59,23 @@ pub struct BearerToken {
     key: [u8; TOKEN_KEY_BYTES],
 }
 
-/// What a token is known again by, where its session is open. It does not give the token away.
+/// A one-way digest of a token, by which a gateway authenticates calls to a cached session.
 pub struct TokenCheck(Zeroizing<[u8; 32]>);
 
-/// A session in gateway custody, open: all of it but the cluster.
+/// A decrypted session in gateway custody. It excludes the cluster ID.
 pub struct KeptSession {
-    /// The user's name.
     pub name: UserName,
-    /// The root of the user's tree.
+    /// The root of the user's home.
     pub home: InodeId,
     /// The public half of the user's identity.
     pub identity: PublicKey,
-    /// What vouches for the session's key.
+    /// Certifies the session key.
     pub certificate: SignedCertificate,
     /// Signs bundles and proofs.
     pub key: SessionKey,
-    /// Opens vault keys.
+    /// Decrypts vault keys.
     pub hpke: HpkeSecret,
-    /// The keys that the user had before, the oldest first.
+    /// Keys replaced by rotation, oldest first.
     pub former: Vec<FormerKeys>,
 }
 
@@ -106,14 +104,14 @@ struct KeptFields {
 }
 
 impl SessionSecrets {
-    /// The secrets as bytes, for the session file and nothing else.
+    /// Encodes the secrets. Only for the session file.
     pub fn to_secret_bytes(&self) -> Plaintext {
         let key = self.key.to_secret_bytes();
         let fields = (&*key, self.hpke.as_secret_bytes(), &self.pins);
         frame(&FormerKeys::append(&self.former, encode(&fields)), Padding::Bucket)
     }
 
-    /// Reads what [`Self::to_secret_bytes`] gave.
+    /// The inverse of [`Self::to_secret_bytes`].
     pub fn from_secret_bytes(bytes: &[u8]) -> Result<Self, CryptoError> {
         const REFUSED: CryptoError = CryptoError::Malformed("session");
         let mut fields: SecretFields = unframe(bytes).ok_or(REFUSED)?;
@@ -130,7 +128,7 @@ impl SessionSecrets {
 }
 
 impl KeptSession {
-    /// What is kept of a session with these secrets.
+    /// Copies the parts of a session that a gateway needs.
     pub fn of(
         secrets: &SessionSecrets,
         name: UserName,
@@ -166,12 +164,10 @@ impl KeptSession {
 }
 
 impl BearerToken {
-    /// A new random token of a session.
     pub fn generate(session: CertificateHash) -> Self {
         Self { session, key: random_bytes() }
     }
 
-    /// Which session it is of.
     pub fn session(&self) -> CertificateHash {
         self.session
     }
@@ -188,7 +184,6 @@ impl BearerToken {
         text
     }
 
-    /// Reads a presented token.
     pub fn parse(text: &str) -> Result<Self, CryptoError> {
         const REFUSED: CryptoError = CryptoError::Malformed("bearer token");
         let digits = text.strip_prefix(TOKEN_PREFIX).ok_or(REFUSED)?.as_bytes();
@@ -205,18 +200,18 @@ impl BearerToken {
         Ok(Self { session, key: *bytes.last_chunk().expect("64 bytes end with 32") })
     }
 
-    /// What a gateway that has the session open knows the token again by.
+    /// Derives the digest by which a gateway recognises this token.
     pub fn check(&self) -> TokenCheck {
         TokenCheck(derive(&self.key, Label::SessionId, &[]))
     }
 
-    /// Seals a session; only who presents the token can open it.
+    /// Encrypts a session under this token.
     pub fn seal(&self, cluster: &ClusterId, kept: &KeptSession) -> Vec<u8> {
         let plaintext = kept.to_plaintext();
         self.with_slot(cluster, |slot| slot.seal(&[FORMAT], &plaintext))
     }
 
-    /// Opens a session, which must be the one the token is of.
+    /// Decrypts a session and checks that it is this token's.
     pub fn open(&self, cluster: &ClusterId, sealed: &[u8]) -> Result<KeptSession, CryptoError> {
         let (format, sealed) = sealed.split_first().ok_or(CryptoError::Tampered)?;
         if *format != FORMAT {
@@ -240,7 +235,7 @@ impl BearerToken {
 }
 
 impl TokenCheck {
-    /// Whether it was made of the same token. Takes the same time either way.
+    /// Whether this is the digest of `token`. Constant time.
     pub fn is_of(&self, token: &BearerToken) -> bool {
         self.0.ct_eq(&*token.check().0).into()
     }

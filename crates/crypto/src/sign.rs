@@ -1,5 +1,5 @@
-//! Secret signing keys: a user's identity, and the short-lived key of a session that the identity
-//! vouches for. Everything is verified by [`coffer_model::signing`].
+//! Secret signing keys: a user's identity, and the short-lived session key that it certifies. [`coffer_model::signing`]
+//! verifies the signatures.
 
 use coffer_model::id::ClusterId;
 use coffer_model::signing::{Domain, PublicKey, Signature, Signer, signed_bytes};
@@ -8,14 +8,13 @@ use zeroize::Zeroizing;
 
 use crate::random::random_bytes;
 
-/// A user's identity (Ed25519). It leaves memory only inside a sealed keyring.
+/// A user's identity key (Ed25519). It is only ever stored in an encrypted keyring.
 pub struct IdentityKey(SigningKey);
 
 /// A session's key (Ed25519).
 pub struct SessionKey(SigningKey);
 
 impl IdentityKey {
-    /// A new random identity.
     pub fn generate() -> Self {
         Self::from_seed(&Zeroizing::new(random_bytes()))
     }
@@ -30,17 +29,16 @@ impl IdentityKey {
 }
 
 impl SessionKey {
-    /// A new random session key.
     pub fn generate() -> Self {
         Self(SigningKey::from_bytes(&Zeroizing::new(random_bytes())))
     }
 
-    /// The secret, for the session file of one user on one machine.
+    /// The raw secret. Only for the local session file.
     pub fn to_secret_bytes(&self) -> Zeroizing<[u8; 32]> {
         Zeroizing::new(self.0.to_bytes())
     }
 
-    /// Takes a secret that [`Self::to_secret_bytes`] gave.
+    /// The inverse of [`Self::to_secret_bytes`].
     pub fn from_secret_bytes(bytes: &Zeroizing<[u8; 32]>) -> Self {
         Self(SigningKey::from_bytes(bytes))
     }

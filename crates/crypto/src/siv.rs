@@ -1,5 +1,5 @@
-//! AEAD_AES_SIV_CMAC_512 (RFC 5297) as every small sealed value uses it: the first two headers are
-//! the suite and the purpose, the rest say where the value belongs.
+//! AEAD_AES_SIV_CMAC_512 (RFC 5297) for small values. The first two headers are the suite and the purpose; the others
+//! are the value's context.
 
 use aes_siv::siv::Aes256Siv;
 use aes_siv::{KeyInit, Tag};
@@ -12,7 +12,7 @@ use crate::plaintext::Plaintext;
 /// Bytes of the synthetic IV in front of the ciphertext.
 pub(crate) const SIV_BYTES: usize = 16;
 
-/// What a sealed value is for. Each is a header of its own, so no value opens in another slot.
+/// The purpose of an encrypted value. It is authenticated as a header, for domain separation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Purpose {
     EntryDirectory,
@@ -48,7 +48,7 @@ impl Purpose {
     }
 }
 
-/// A derived key and what it seals.
+/// A derived key with the associated data of one value.
 pub(crate) struct Slot<'a> {
     pub(crate) key: Zeroizing<[u8; 64]>,
     pub(crate) purpose: Purpose,
@@ -63,7 +63,7 @@ impl Slot<'_> {
             .chain(self.place.iter().copied())
     }
 
-    /// Gives `prefix ‖ synthetic IV ‖ ciphertext`.
+    /// Returns `prefix ‖ synthetic IV ‖ ciphertext`.
     pub(crate) fn seal(&self, prefix: &[u8], plaintext: &[u8]) -> Vec<u8> {
         let start = prefix.len() + SIV_BYTES;
         let mut sealed = Vec::with_capacity(start + plaintext.len());
@@ -75,7 +75,7 @@ impl Slot<'_> {
         sealed
     }
 
-    /// Opens `synthetic IV ‖ ciphertext`.
+    /// Decrypts `synthetic IV ‖ ciphertext`.
     pub(crate) fn open(&self, sealed: &[u8]) -> Result<Plaintext, CryptoError> {
         open(&self.key, self.headers(), sealed)
     }
@@ -126,7 +126,7 @@ mod tests {
         Purpose::Path,
     ];
 
-    /// Even under one key and in one place, nothing sealed for one purpose opens for another.
+    /// Purposes are separated even under the same key and context.
     #[test]
     fn no_purpose_opens_what_another_sealed() {
         let slot = |purpose| Slot { key: Zeroizing::new([1; 64]), purpose, place: &[b"place"] };

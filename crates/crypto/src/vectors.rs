@@ -1,5 +1,4 @@
-//! The vectors of `docs/formats/keys-and-sealing.md`: fixed inputs, expected bytes.
-//! `UPDATE_EXPECT=1` writes the file anew.
+//! The test vectors of `docs/formats/keys-and-sealing.md`. `UPDATE_EXPECT=1` rewrites the file.
 
 use std::path::Path;
 
@@ -77,7 +76,7 @@ fn inputs() -> Value {
     })
 }
 
-/// Everything that comes out the same each time.
+/// All deterministic outputs.
 fn outputs() -> Map<String, Value> {
     let parent = directory(DIRECTORY_KEY);
     let key = file(FILE_KEY);
@@ -157,7 +156,7 @@ fn formats_stay_as_they_are() {
     let text = std::fs::read_to_string(&path).unwrap();
     let file: Value = serde_json::from_str(&text).unwrap();
     let mut found = outputs();
-    // HPKE is randomised: what was sealed once is kept.
+    // HPKE is randomised, so reuse the stored ciphertext.
     let sealed = file["expected"].get("sealed_vault_key").cloned();
     found.insert("sealed_vault_key".to_owned(), sealed.unwrap_or_else(sealed_vault_key));
     if std::env::var_os("UPDATE_EXPECT").is_some() {

@@ -1,4 +1,4 @@
-//! Wraps: a directory's key seals its children's keys, and an object's new key seals its former one.
+//! Key wrapping: a directory's key encrypts its children's keys, and an object's new key encrypts its previous one.
 //!
 //! ```text
 //! wrap = AES-SIV(subkey of the wrapping key, [suite, purpose, cluster, wrapping inode, child, generation],
@@ -17,10 +17,9 @@ pub const DIRECTORY_WRAP_BYTES: usize = SIV_BYTES + DirectorySecret::BYTES;
 /// Bytes of a file's or symlink's wrap.
 pub const FILE_WRAP_BYTES: usize = SIV_BYTES + FileKey::BYTES;
 
-/// Where the wrap of a child's key stands.
+/// The context that a child's wrapped key is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct WrapContext {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The directory whose key wraps.
     pub directory: InodeId,
@@ -30,19 +29,17 @@ pub struct WrapContext {
     pub generation: u32,
 }
 
-/// Where the wrap of an object's former key stands.
+/// The context that an object's wrapped previous key is bound to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FormerContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The object whose keys these are.
     pub inode: InodeId,
-    /// The generation of the key that wraps; the wrapped one is the generation before.
+    /// The generation of the wrapping key. The wrapped key is one generation older.
     pub generation: u32,
 }
 
 impl DirectorySecret {
-    /// Wraps a child's key; the result stands in the child's entry.
+    /// Wraps a child's key for its directory entry.
     pub fn wrap(&self, context: &WrapContext, child: &ChildSecret) -> Vec<u8> {
         let key = self.derive(Label::Wrap);
         let place = (&context.cluster, &context.directory, &context.child, context.generation);
@@ -54,8 +51,8 @@ impl DirectorySecret {
         }
     }
 
-    /// Opens a wrap from a child's entry. Whether it holds a directory's secrets or a file's key
-    /// follows from its length, and is sealed with it.
+    /// Unwraps a child's key. The length distinguishes directories from files, and the purpose header authenticates
+    /// that distinction.
     pub fn unwrap(&self, context: &WrapContext, wrap: &[u8]) -> Result<ChildSecret, CryptoError> {
         let key = self.derive(Label::Wrap);
         let place = (&context.cluster, &context.directory, &context.child, context.generation);
@@ -68,13 +65,13 @@ impl DirectorySecret {
                 let opened = open(key, Purpose::EntryFile, place, wrap)?;
                 FileKey::from_plaintext(&opened).map(ChildSecret::File)
             }
-            // The entry is signed with its wrap, so this is what its author has made.
+            // The entry's signature covers the wrap, so an unknown length means a newer format, not corruption.
             _ => Err(CryptoError::Newer),
         }
     }
 
-    /// Wraps this directory's former secrets under the present ones: a newcomer to the vault may
-    /// read history, and what was not yet renewed stays readable.
+    /// Wraps this directory's previous secrets under the current ones, so that new members can read history and items
+    /// not yet rotated.
     pub fn wrap_former(&self, context: &FormerContext, former: &Self) -> Vec<u8> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(
@@ -85,7 +82,7 @@ impl DirectorySecret {
         )
     }
 
-    /// Opens the wrap of this directory's former secrets.
+    /// Unwraps this directory's previous secrets.
     pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         let opened = open(self.derive(Label::WrapFormer), Purpose::FormerDirectory, place, wrap)?;
@@ -94,13 +91,13 @@ impl DirectorySecret {
 }
 
 impl FileKey {
-    /// Wraps this file's former key under the present one.
+    /// Wraps this file's previous key under the current one.
     pub fn wrap_former(&self, context: &FormerContext, former: &Self) -> Vec<u8> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         seal(self.derive(Label::WrapFormer), Purpose::FormerFile, place, &former.to_plaintext())
     }
 
-    /// Opens the wrap of this file's former key.
+    /// Unwraps this file's previous key.
     pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         let place = (&context.cluster, &context.inode, &context.inode, context.generation);
         let opened = open(self.derive(Label::WrapFormer), Purpose::FormerFile, place, wrap)?;
@@ -109,7 +106,7 @@ impl FileKey {
 }
 
 impl ChildSecret {
-    /// Wraps the former keys of the same file or directory.
+    /// Wraps the previous key of the same file or directory.
     pub fn wrap_former(
         &self,
         context: &FormerContext,
@@ -124,7 +121,7 @@ impl ChildSecret {
         }
     }
 
-    /// Opens the wrap of former keys.
+    /// Unwraps the previous key.
     pub fn unwrap_former(&self, context: &FormerContext, wrap: &[u8]) -> Result<Self, CryptoError> {
         match self {
             Self::Directory(secret) => secret.unwrap_former(context, wrap).map(Self::Directory),

@@ -1,6 +1,6 @@
-//! Makes `tests/decoder/fixture.json`: one directory with a few files, signed and sealed as the engine
-//! does it, under fixed keys and write ids. `tests/decoder/decode.py`, written from the format documents
-//! alone, opens it. `UPDATE_EXPECT=1` rewrites the file; its schema is `tests/decoder/README.md`.
+//! Builds `tests/decoder/fixture.json`: a directory with a few files, signed and encrypted as the client would, with
+//! fixed keys and write IDs. `tests/decoder/decode.py`, written from the format specifications alone, reads it.
+//! `UPDATE_EXPECT=1` rewrites the file; `tests/decoder/README.md` has its schema.
 
 #![allow(clippy::unwrap_used)]
 
@@ -44,8 +44,8 @@ const HOME: InodeId = InodeId::from_bytes([0xb0; 16]);
 const HPKE_SECRET: [u8; 32] = [0x68; 32];
 const DIRECTORY_KEY: [u8; 32] = [0xd1; 32];
 const DIRECTORY_TAG_KEY: [u8; 32] = [0xd2; 32];
-/// Key and tag key, sealed to the member of the vault. Sealing takes fresh randomness, so it was done
-/// once; that it opens to the keys above is checked with every run.
+/// The key and tag key, encrypted to the vault's member. HPKE is randomised, so this is precomputed; every run checks
+/// that it decrypts to the keys above.
 const SEALED_VAULT_KEY: &str = "e183e336ad4faffdb6bfe0def0e6cd8850dddb3ac5ebaa76024882b62382f818\
                                 44f27662287dc7dec200780b604379fbe56d7f10722d57c0c79e2c82d0c6a5e1\
                                 1622302879bf59c72c900800106a8e6ad5c0dd0566b22a6f9b825f91948e1b1f\
@@ -100,7 +100,7 @@ fn hpke() -> HpkeSecret {
     SessionSecrets::from_secret_bytes(&[length.as_slice(), &secrets].concat()).unwrap().hpke
 }
 
-/// The directory's secrets, got the way a member gets them: opened with the member's HPKE secret.
+/// Decrypts the directory's secrets with the member's HPKE secret.
 fn directory() -> DirectorySecret {
     let context = VaultKeyContext { cluster: CLUSTER, vault: HOME, epoch: 0, principal: PRINCIPAL };
     let sealed = hex::decode(SEALED_VAULT_KEY).unwrap();
@@ -147,12 +147,12 @@ fn proof(bundle: &SignedBundle, index: u16) -> String {
     hex::encode(encode(&proof))
 }
 
-/// Bytes that are not all alike and do not repeat with any power of two.
+/// Varied bytes whose period is not a power of two.
 fn content(length: usize, seed: usize) -> Vec<u8> {
     (0..length).map(|at| ((at * 31 + at / 251 + seed) % 256).to_le_bytes()[0]).collect()
 }
 
-/// Something under a name of the directory, sealed and wrapped.
+/// A file or symlink in the directory, with its wrapped key.
 struct Item {
     key: FileKey,
     wrap: Vec<u8>,
@@ -175,7 +175,7 @@ impl Item {
         WriteId::from_bytes([self.seed; 16])
     }
 
-    /// The entry's leaf and its sealed name.
+    /// The entry's key, leaf and encrypted name.
     fn entry(&self, directory: &DirectorySecret, name: &str) -> (EntryKey, EntryLeaf, Vec<u8>) {
         let name: FileName = name.parse().unwrap();
         let context = NameContext { cluster: CLUSTER, directory: HOME, inode: self.inode };
@@ -214,7 +214,7 @@ impl Item {
     }
 }
 
-/// Pages and chunks that were made so far.
+/// The manifest pages and chunks built so far.
 #[derive(Default)]
 struct Store {
     pages: BTreeMap<Hash, Vec<u8>>,
@@ -222,7 +222,7 @@ struct Store {
 }
 
 impl Store {
-    /// Seals the given slots, the last one of the file padded.
+    /// Encrypts the given slots, padding the file's last one.
     fn seal(
         &mut self,
         item: &Item,
@@ -261,7 +261,7 @@ impl Store {
         changed.root
     }
 
-    /// The pages a server would hand out with this head.
+    /// The manifest pages that a server would return for this head.
     fn pages_of(&self, head: &HeadLeaf) -> Vec<String> {
         let mut pages = Vec::new();
         let mut visit = |hash: &Hash| {
@@ -402,8 +402,7 @@ fn build() -> Value {
     let (large_attrs, large_sealed_attrs) =
         large.attrs(0o640, 0, &[(b"user.colour", b"blue"), (b"user.empty", b"")]);
 
-    // A file that was made as `draft` with five bytes in it, then grew to a hundred slots, nearly all
-    // of them holes, and got another name.
+    // A file created as `draft` with five bytes, then extended to a hundred mostly empty slots and renamed.
     let sparse = Item::new(&directory, 0x32, Kind::File);
     let draft_version = sparse.version(
         sparse.write(),
@@ -514,7 +513,7 @@ fn build() -> Value {
         pages: store.pages_of(&link_head),
     };
 
-    // What a writer with a good signature could lie about, and what servers could mix up.
+    // Negative cases: validly signed but inconsistent data, and a wrong signer.
     let (_, _, other_name) = large.entry(&directory, "another name");
     let lying_leaf = EntryLeaf { name: payload_hash(&other_name), ..large_leaf.clone() };
     let swapped: Vec<(u64, Slot)> = vec![(0, large_slots[1].1), (2, large_slots[0].1)];

@@ -21,8 +21,7 @@ fn content(length: usize) -> Vec<u8> {
     (0u8..=250).cycle().take(length).collect()
 }
 
-/// Opens changed bytes as a server would hand them out: under the id of what they are now, so that
-/// only the sealing itself can refuse them.
+/// Decrypts modified bytes under their recomputed chunk ID, so that only authentication can reject them.
 fn open(sealed: Vec<u8>) -> Result<Plaintext, CryptoError> {
     open_chunk(&file(1), &context(), &SealedChunk::hash(sealed).unwrap())
 }
@@ -53,7 +52,7 @@ fn chunks_come_back_at_every_frame_boundary() {
     assert!(matches!(too_long.err(), Some(CryptoError::TooLong { .. })));
 }
 
-/// A18: a repeated upload gives the same chunk; other bytes or another place never the same keys.
+/// A18: a retried upload produces the same chunk; different plaintext or context produces different keys.
 #[test]
 fn sealing_depends_on_the_write_and_the_bytes_only() {
     assert_eq!(sealed(100_000), sealed(100_000));
@@ -116,7 +115,7 @@ fn a_flipped_bit_is_refused() {
     }
 }
 
-/// A06: frames cut off, swapped, repeated, added, and a full last frame.
+/// A06: truncated, swapped, repeated and appended frames, and a full last frame.
 #[test]
 fn rearranged_frames_are_refused() {
     let sealed = sealed(2 * FRAME_BYTES + 100);
@@ -156,7 +155,7 @@ fn spliced_messages_are_refused() {
     }
 }
 
-/// The specification once more, with another implementation of the cipher.
+/// An independent implementation of the specification, with a different AES-GCM library.
 fn seal_again(
     key: &[u8; 32],
     context: &[u8],
@@ -243,7 +242,7 @@ fn chunked_encryption_agrees_with_wycheproof() {
         let number = &test["tcId"];
         let context = hex::decode(text(test, "ctx")).unwrap();
         let sealed = parts(test);
-        // A key of another length is no value of the type at all.
+        // A key of the wrong length is unrepresentable.
         let key: Result<[u8; 32], _> = hex::decode(text(test, "key")).unwrap().try_into();
         let opened = key.as_ref().map_err(|_| CryptoError::Tampered);
         let opened = opened.and_then(|key| open_message(key, &context, &sealed));
@@ -264,8 +263,8 @@ fn chunked_encryption_agrees_with_wycheproof() {
     assert_eq!((valid, invalid), (10, 25));
 }
 
-/// A31: AES-GCM alone opens this ciphertext under two keys, to two different files. Here no frame is
-/// even looked at before the commitment says that the key is the right one.
+/// A31: plain AES-GCM decrypts this ciphertext to two different files under two keys. The key commitment rejects it
+/// before any frame is decrypted.
 #[test]
 fn a_ciphertext_that_opens_under_two_keys_is_refused() {
     let file: Value =
@@ -293,7 +292,7 @@ fn a_ciphertext_that_opens_under_two_keys_is_refused() {
             assert_eq!(open_message(&key, b"", &message).err(), Some(CryptoError::Tampered));
         }
     }
-    // A writer who knows both keys and forges a message for one of them cannot make it one of the other.
+    // Even a writer who knows both keys cannot make a message valid under both.
     let salt = [7; SALT_BYTES];
     let message = seal_message(&raw_keys[0], b"", &salt, b"for the first reader only");
     assert!(open_message(&raw_keys[0], b"", &message).is_ok());

@@ -77,7 +77,7 @@ fn extended_attributes_have_bounds() {
     assert!(xattrs.insert(b"user.more", b"").is_err());
 }
 
-/// What a writer could seal, but no honest client does.
+/// Non-canonical encodings, which only a malicious writer would produce.
 #[test]
 fn attributes_in_another_form_are_refused() {
     let plaintext = |mode: u32, names: &[&str]| {

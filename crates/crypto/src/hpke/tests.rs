@@ -58,7 +58,7 @@ fn a_vault_key_opens_for_its_member_and_place_only() {
     }
 }
 
-/// A17: anybody can seal a key to a member; only the one the vault record commits to is taken.
+/// A17: anyone can encrypt a key to a member, so only the key that the vault record commits to is accepted.
 #[test]
 fn another_key_than_the_committed_one_is_refused() {
     let member = HpkeSecret::generate();
@@ -67,7 +67,7 @@ fn another_key_than_the_committed_one_is_refused() {
     assert_eq!(refusal(&member, &context(), &expected, &planted), Some(CryptoError::KeyMismatch));
 }
 
-/// A15: points of small order give everybody the same secret.
+/// A15: small-order points yield a predictable shared secret.
 #[test]
 fn points_of_small_order_are_refused() {
     let member = HpkeSecret::generate();

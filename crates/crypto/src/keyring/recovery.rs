@@ -12,17 +12,16 @@ const SECRET_CHARACTERS: usize = CODE_BYTES * 8 / 5;
 const CHECKSUM_CHARACTERS: usize = 4;
 const CHARACTERS: usize = SECRET_CHARACTERS + CHECKSUM_CHARACTERS;
 const GROUP_CHARACTERS: usize = 4;
-/// Longer text is no code, however forgiving one is.
+/// Maximum input length, including separators.
 const TEXT_BYTES_MAX: usize = 256;
 /// Digits and letters without I, L, O and U.
 const ALPHABET: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 
-/// Opens the keyring of someone who lost the password. Shown once, when it is made.
+/// Unlocks the keyring if the password is lost. Shown only once, at creation.
 #[derive(ZeroizeOnDrop)]
 pub struct RecoveryCode([u8; CODE_BYTES]);
 
 impl RecoveryCode {
-    /// A new random code.
     pub fn generate() -> Self {
         Self(random_bytes())
     }
@@ -40,8 +39,7 @@ impl RecoveryCode {
         text
     }
 
-    /// Reads what a person typed: any case, any spaces and hyphens, and O, I and L for the digits
-    /// they look like.
+    /// Parses a code. Ignores case, spaces and hyphens, and reads O as 0, and I and L as 1.
     pub fn parse(text: &str) -> Result<Self, CryptoError> {
         if text.len() > TEXT_BYTES_MAX {
             return Err(CryptoError::InvalidRecoveryCode);
@@ -81,7 +79,7 @@ impl RecoveryCode {
 fn digits(code: &[u8; CODE_BYTES]) -> Zeroizing<[u8; CHARACTERS]> {
     let checksum = blake3::derive_key("coffer/v1/recovery-code-checksum", code);
     let mut digits = Zeroizing::new([0u8; CHARACTERS]);
-    // The last group of eight has only four characters of checksum to give.
+    // The last group of eight holds only the four checksum characters.
     let source = code.chunks_exact(5).chain([&checksum[..5]]);
     for (eight, bytes) in digits.chunks_mut(8).zip(source) {
         let bits = bytes.iter().fold(0u64, |bits, byte| bits << 8 | u64::from(*byte));

@@ -8,7 +8,7 @@ fn owner() -> KeyringOwner {
     }
 }
 
-/// A keyring that is the same each time; its wraps have the same id.
+/// A deterministic keyring whose wraps share one ID.
 pub(crate) fn vector(owner: &KeyringOwner, id: [u8; 16]) -> SealedKeyring {
     let bob = Pin { name: "bob".parse().unwrap(), identity: PublicKey::from_bytes([0xaa; 32]) };
     let keyring = Keyring {
@@ -63,7 +63,7 @@ fn a_keyring_opens_with_the_password_and_with_the_recovery_code() {
     assert_eq!(refused, [Some(CryptoError::Tampered); 2]);
 }
 
-/// A01: a server that answers with a keyring of its own making.
+/// A01: a server substitutes its own keyring.
 #[test]
 fn another_keyring_is_not_taken_for_ones_own() {
     let (mine, planted) = (Keyring::generate(), Keyring::generate());
@@ -77,7 +77,7 @@ fn another_keyring_is_not_taken_for_ones_own() {
     assert_eq!(open.verify(&planted_identity, &planted_hpke), Ok(()));
 }
 
-/// A01, A11, A12: parts of one keyring in another, in another's place, or of another epoch.
+/// A01, A11, A12: parts from another keyring, owner or epoch.
 #[test]
 fn swapped_parts_are_refused() {
     let code = RecoveryCode::generate();
@@ -126,7 +126,7 @@ fn a_changed_blob_is_refused() {
     assert!(SealedKeyring::decode(&[blob, vec![0]].concat()).is_err());
 }
 
-/// A32: a keyring that opens under two passwords would tell its maker which of them was used.
+/// A32: a keyring that accepted two passwords would let its creator learn which one was used.
 #[test]
 fn a_keyring_has_one_password() {
     let (keyring, key) = (Keyring::generate(), KeyringKey::generate());
@@ -140,7 +140,7 @@ fn a_keyring_has_one_password() {
     forged.wraps = wraps;
     assert!(SealedKeyring::decode(&forged.encode()).is_err());
 
-    // The commitment of a wrap under the sealing of another.
+    // Combine one wrap's commitment with another's ciphertext.
     let one = key.wrap_for_password(&owner(), &export_key(1));
     let mut two = key.wrap_for_password(&owner(), &export_key(2));
     two.bytes[..COMMITMENT_BYTES].copy_from_slice(&one.bytes[..COMMITMENT_BYTES]);
@@ -189,7 +189,7 @@ fn a_full_keyring_fits_its_bound() {
     assert!(matches!(too_many.err(), Some(CryptoError::TooLong { .. })));
 }
 
-/// Goal: after new keys the keyring still has all earlier ones, and one that never had others is encoded as ever.
+/// Rotation keeps all earlier keys, and a keyring that was never rotated has no trailer.
 #[test]
 fn former_keys_stay_in_the_keyring() {
     let (first, roots) =

@@ -16,7 +16,7 @@ pub(crate) fn stretched_zeros() -> Vec<u8> {
     Stretching.hash(zeros).unwrap().to_vec()
 }
 
-/// The suite of the server's half: the same but for the stretching, which the server never does.
+/// The server's suite: the same, without key stretching.
 struct ServerSuite;
 
 impl CipherSuite for ServerSuite {
@@ -41,7 +41,7 @@ impl Server {
         started.message.serialize().to_vec()
     }
 
-    /// Answers a login; then tells whether the client's last message proves it.
+    /// Returns the login response, and a closure that verifies the client's final message.
     fn login(
         &self,
         who: &LoginIdentity,
@@ -146,7 +146,7 @@ fn an_answer_that_is_none_is_refused() {
         let refused = registration_finish(state, &right, &answer, &alice).err();
         assert_eq!(refused, Some(CryptoError::Malformed("answer to a registration")));
     }
-    // The server sends the blinded password back as it came.
+    // The server reflects the blinded password.
     let server = Server::new();
     let (record, _) = register(&server, &alice, "secret");
     let (state, message) = login_start(&right).unwrap();

@@ -30,7 +30,7 @@ fn a_name_opens_and_its_length_falls_into_a_bucket() {
     }
 }
 
-/// A36: what a server sees of one name says nothing about the same name elsewhere.
+/// A36: a server cannot link equal names in different directories.
 #[test]
 fn equal_names_do_not_show() {
     let (here, there) = (directory(1), directory(2));
@@ -42,14 +42,14 @@ fn equal_names_do_not_show() {
         here.seal_name(&context(), &[5; 16], &report)[16..],
         here.seal_name(&context(), &[6; 16], &report)[16..]
     );
-    // A new generation of the directory's key leaves tags where they are, and opens no old name.
+    // Rotation preserves tags, but the new key cannot decrypt old names.
     let renewed = here.renewed();
     assert_eq!(renewed.name_tag(&report), here.name_tag(&report));
     let sealed = here.seal_name(&context(), &[5; 16], &report);
     assert!(renewed.open_name(&context(), &sealed, &here.name_tag(&report)).is_err());
 }
 
-/// A07: a name opens only where it was given, and only under the tag it is found by.
+/// A07: a name decrypts only in its own context and under its own tag.
 #[test]
 fn a_moved_or_swapped_name_is_refused() {
     let secret = directory(1);
@@ -71,7 +71,7 @@ fn a_moved_or_swapped_name_is_refused() {
     assert_eq!(directory(2).open_name(&context(), &sealed, &tag), Err(CryptoError::Tampered));
 }
 
-/// What a member with the key could seal, but no honest client does.
+/// Non-canonical encodings, which only a malicious writer would produce.
 #[test]
 fn a_name_sealed_in_another_form_is_refused() {
     let secret = directory(1);

@@ -52,8 +52,8 @@ fn a_version_opens_in_its_place_only_and_is_sealed_the_same_again() {
     assert!(refused(open_version(&file(2), &version(), &sealed)));
 }
 
-/// The write id of a version stands where attributes have their random bytes: still neither opens as
-/// the other.
+/// A version's write ID has the same header position as the random bytes of attributes, yet neither decrypts as the
+/// other.
 #[test]
 fn attributes_and_versions_are_not_interchangeable() {
     let key = file(1);

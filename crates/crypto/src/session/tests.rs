@@ -10,7 +10,7 @@ use crate::sign::IdentityKey;
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 32]);
 
-/// A sealed session that is the same each time.
+/// A deterministic encrypted session.
 pub(crate) fn vector(cluster: ClusterId, principal: PrincipalId) -> Vec<u8> {
     let kept = kept(cluster, principal, SessionKey::from_secret_bytes(&Zeroizing::new([0xbb; 32])));
     let session = kept.certificate.certificate.hash();

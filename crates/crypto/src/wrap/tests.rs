@@ -20,7 +20,7 @@ fn former() -> FormerContext {
     }
 }
 
-/// The plaintext of whatever secret a wrap held.
+/// The raw bytes of an unwrapped secret.
 fn bytes_of(secret: Result<ChildSecret, CryptoError>) -> Result<Vec<u8>, CryptoError> {
     Ok(match secret? {
         ChildSecret::Directory(secret) => secret.to_plaintext().to_vec(),
@@ -72,7 +72,7 @@ fn a_wrap_of_another_form_is_of_a_newer_version() {
     }
 }
 
-/// A12: every kind of wrap into every slot, under equal raw keys and in equal places.
+/// A12: tries every kind of wrap as every other kind, with equal raw keys and contexts.
 #[test]
 fn no_wrap_opens_in_another_slot() {
     let (parent, key) = (directory(1), file(1));
