@@ -32,11 +32,9 @@ const DECOYS_MAX: usize = 20_000;
 pub struct Finding {
     /// Twelve hexadecimal digits.
     pub id: String,
-    /// The rule.
     pub rule: Rule,
     /// The highest severity of its events.
     pub severity: Severity,
-    /// Who or what it is about.
     pub subject: Subject,
     /// The network of the event that determined the severity.
     pub network: Option<Network>,
@@ -80,9 +78,7 @@ pub(crate) struct Expectation {
 /// A file that nobody has a reason to open.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Decoy {
-    /// The file.
     pub inode: Id,
-    /// Its home.
     pub home: Id,
     /// The user who added it.
     pub user: Id,
@@ -95,13 +91,9 @@ pub struct Decoy {
 /// An event that started or joined a finding.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hit {
-    /// The finding's ID.
     pub id: String,
-    /// The rule.
     pub rule: Rule,
-    /// The finding's severity.
     pub severity: Severity,
-    /// The finding's subject.
     pub subject: Subject,
     /// Whether the event started the finding or raised its severity.
     pub is_new: bool,
@@ -109,7 +101,7 @@ pub struct Hit {
     pub expected: bool,
 }
 
-/// Why a setting was not changed.
+/// Errors from changing an expectation or a decoy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AlertsError {
     #[error("there is no such finding")]
@@ -170,7 +162,7 @@ impl Alerts {
         self.assessment = Some(self.changes.track(assessment, version));
     }
 
-    /// Until when further findings like this one are expected, if they are.
+    /// The expiry time of the expectation that covers this finding, if any.
     pub fn expected_until_ms(&self, finding: &Finding) -> Option<u64> {
         self.expectation(finding.rule, finding.subject, finding.network)
     }
@@ -218,7 +210,7 @@ impl Alerts {
         user: Id,
         now_ms: u64,
     ) -> Result<(), AlertsError> {
-        // The answer must not depend on whether the file is a decoy already: a thief could find them that way.
+        // The response must not depend on whether the file is already a decoy, or an attacker could probe for decoys.
         let in_home = self.decoys().filter(|decoy| decoy.home == home);
         let known = self.decoys.get(&inode);
         if in_home.count() >= DECOYS_PER_HOME || self.decoys.len() >= DECOYS_MAX {
@@ -347,7 +339,7 @@ pub(crate) fn insert_bounded(findings: &mut Vec<Tracked<Finding>>, new: Tracked<
     findings.len() - 1
 }
 
-/// Whether a finding that another member has would be the first to go from this list.
+/// Whether a finding from another member would be the first to be evicted from this full list.
 pub(crate) fn is_displaced(findings: &[Tracked<Finding>], other: &Finding) -> bool {
     findings.len() >= FINDINGS_PER_RULE
         && least_urgent(findings).is_some_and(|at| urgency(&findings[at].value) >= urgency(other))

@@ -59,7 +59,6 @@ pub struct Assessment {
     pub time_ms: u64,
     /// The release whose rules were assessed.
     pub version: String,
-    /// Its size and seed.
     pub plan: Plan,
     /// Generated events of normal work.
     pub normal_events: u64,

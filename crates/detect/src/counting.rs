@@ -32,7 +32,7 @@ impl Window {
         self.buckets.iter().fold(0, |sum: u32, bucket| sum.saturating_add(*bucket))
     }
 
-    /// Takes back the latest count.
+    /// Undoes the latest count.
     pub(crate) fn remove_one(&mut self) {
         if let Some(bucket) = self.buckets.iter_mut().find(|bucket| **bucket > 0) {
             *bucket -= 1;

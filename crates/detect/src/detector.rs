@@ -40,7 +40,6 @@ pub struct Thresholds {
 }
 
 impl Thresholds {
-    /// The defaults.
     pub const STANDARD: Self = Self { mass_read_files: 10_000, mass_change_files: 500 };
 
     /// Files that one user reads in a day.
@@ -127,7 +126,6 @@ pub struct Detector {
 }
 
 impl Detector {
-    /// A detector that has seen nothing.
     pub fn new(thresholds: Thresholds) -> Self {
         Self {
             alerts: Alerts::default(),
@@ -216,7 +214,7 @@ impl Detector {
                 Count::single(Subject::Cluster, event).matches(Rule::ProtectionLowered, Warning),
             ),
             Kind::Reported { rule, files, revision } => {
-                // One client's word against a server may be a lie or a local fault.
+                // A single client's report against a server may be false or caused by a local fault.
                 let is_certain =
                     rule == Rule::Encrypted || self.alerts.is_confirmed(rule, caller?, event);
                 let added = files.max(1);
@@ -300,7 +298,7 @@ impl Detector {
         {
             return None;
         }
-        // Many people behind one address forget many passwords.
+        // The threshold grows with the number of users behind the address, who mistype more passwords.
         let users = self.network_users.get(&network).copied();
         let users = users.map_or(0, |mut users| users.add(DAY_MS, now_ms, 0));
         let count = self.count(Counter::Accounts, Subject::Network(network), event, 1);
@@ -391,7 +389,7 @@ impl Detector {
 /// Failed logins in an hour that make a login from a new network suspicious.
 const GUESSED_FAILURES: u32 = 5;
 
-/// What [`Recent`] remembers about an account and a network.
+/// Key tags in [`Recent`] for a pair of account and network.
 const TRIED: u64 = 1;
 const SUCCEEDED: u64 = 2;
 const COUNTED: u64 = 3;

@@ -48,7 +48,6 @@ const OVERLOAD: [&str; 3] = ["BUSY", "OVERLOADED", "TOO_MANY_ATTEMPTS"];
 pub struct Event {
     /// When it happened by the leader's clock, in ms since the Unix epoch.
     pub time_ms: u64,
-    /// What happened.
     pub kind: Kind,
     /// The user who acted.
     pub user: Option<Id>,
@@ -110,14 +109,13 @@ pub enum Kind {
     DecoyRemoved,
     /// A client reported what only it can see.
     Reported {
-        /// The rule.
         rule: Rule,
         /// The number of affected files.
         files: u32,
         /// The last revision before the damage; 0 if unknown.
         revision: u64,
     },
-    /// A server has evidence against this server.
+    /// Another server has evidence against the server with this ID.
     ServerFault(Rule, Id),
     /// No rule uses the event.
     Information,
@@ -216,7 +214,7 @@ impl Line<'_> {
         if action == Rule::WrongChunk.name() {
             return self.server_fault(Rule::WrongChunk);
         }
-        // Only members decide. A stolen certificate of another server must not teach the detector anything.
+        // Trust only events from members, so that another server's stolen certificate cannot poison the detector.
         let is_of_member = match &*self.instance.0 {
             "" => self.role.0 == "metadata",
             instance => instance.starts_with("coffer://metadata/"),

@@ -1,4 +1,4 @@
-//! What is normal for one user: the networks they log in from, and their busiest days.
+//! Per-user baseline: known login networks and daily activity peaks.
 
 use serde::{Deserialize, Serialize};
 
@@ -30,7 +30,7 @@ pub(crate) struct Profile {
     networks: [(u32, u32); NETWORKS],
     /// The latest day with a peak, since the Unix epoch.
     day: u32,
-    /// For each [`Peak`], that day first.
+    /// Daily values for each [`Peak`], starting at `day` and going back.
     peaks: [[u8; DAYS]; 3],
 }
 

@@ -39,7 +39,6 @@ pub enum Scope {
 }
 
 impl Scope {
-    /// Both scopes.
     pub const ALL: [Self; 2] = [Self::Alerts, Self::Profiles];
 }
 
@@ -62,7 +61,7 @@ impl Changes {
         Tracked { value, version, sequence: self.0 }
     }
 
-    /// Returns the value for a change.
+    /// Bumps the version and sequence, and returns the value for modification.
     pub(crate) fn update<'a, T>(&mut self, tracked: &'a mut Tracked<T>, now_ms: u64) -> &'a mut T {
         self.0 += 1;
         (tracked.version, tracked.sequence) =

@@ -13,7 +13,6 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Both severities.
     pub const ALL: [Self; 2] = [Self::Warning, Self::Critical];
 
     /// The name in metrics and JSON.
@@ -34,7 +33,6 @@ macro_rules! rules {
         }
 
         impl Rule {
-            /// Every rule.
             pub const ALL: &[Self] = &[$(Self::$variant),*];
 
             /// The name in metrics and JSON.

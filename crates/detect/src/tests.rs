@@ -1,4 +1,4 @@
-//! The rules, on lines as members write them, in simulated time.
+//! Tests of the rules against audit log lines, in simulated time.
 
 use serde_json::{Value, json};
 

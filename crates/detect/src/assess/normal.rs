@@ -21,7 +21,7 @@ pub(super) enum Source {
     Attack,
 }
 
-/// Events that are not played yet.
+/// Events that have not been replayed yet.
 #[derive(Default)]
 pub(super) struct Traffic(Vec<(Event, Source)>);
 

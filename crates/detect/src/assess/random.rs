@@ -23,7 +23,7 @@ impl Random {
         self.fraction() < probability
     }
 
-    /// Whether something that happens so many times a year happens today.
+    /// Whether an event that occurs `times` times a year occurs today.
     pub(super) fn yearly(&mut self, times: f64) -> bool {
         self.chance(times / 365.0)
     }

@@ -8,7 +8,6 @@ const Z: f64 = 1.959_964;
 /// A measured value and its 95 % confidence interval.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
-    /// The measured value.
     pub value: f64,
     /// The lower end of the interval.
     pub low: f64,
