@@ -1,19 +1,19 @@
-//! The network interfaces of this machine, and what they are for, as far as their names tell.
+//! This machine's network interfaces, classified by name.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
-/// How often the addresses are compared with those before.
+/// Poll interval for address changes.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// What an interface leads to.
+/// The kind of network behind an interface.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
-    /// A network, or this machine itself.
+    /// A physical network, or loopback.
     Network,
-    /// Containers and virtual machines on this one.
+    /// A bridge to local containers or virtual machines.
     Containers,
-    /// A network through a tunnel.
+    /// A VPN or other tunnel.
     Tunnel,
 }
 
@@ -23,14 +23,12 @@ const OF_TUNNELS: [&str; 5] = ["tun", "tap", "wg", "tailscale", "zt"];
 /// An address of this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Interface {
-    /// The address.
     pub address: IpAddr,
-    /// What its interface is for.
     pub used_for: Use,
 }
 
 impl Interface {
-    /// An address on the interface with this name.
+    /// Classifies an address by the name of its interface.
     pub fn new(name: &str, address: IpAddr) -> Self {
         let begins = |with: &[&str]| with.iter().any(|start| name.starts_with(start));
         let used_for = match () {
@@ -42,13 +40,14 @@ impl Interface {
     }
 }
 
-/// All addresses of this machine; none where the system does not tell.
+/// All addresses of this machine; empty if they cannot be listed.
 pub fn interfaces() -> Vec<Interface> {
     let found = if_addrs::get_if_addrs().unwrap_or_default();
     found.into_iter().map(|it| Interface::new(&it.name, it.ip())).collect()
 }
 
-/// Waits until this machine has other addresses than `before`. Link-local ones of IPv6 do not count: each container brings one.
+/// Waits until this machine's addresses differ from `before`. IPv6 link-local addresses are ignored, since every
+/// container adds one.
 pub async fn network_changed(before: &[Interface]) {
     let counts =
         |it: &&Interface| !matches!(it.address, IpAddr::V6(ip) if ip.is_unicast_link_local());
@@ -57,7 +56,7 @@ pub async fn network_changed(before: &[Interface]) {
     }
 }
 
-/// The address of this machine from which another one is reached. Nothing is sent.
+/// The local address that routes to `address`. Sends no packets.
 pub fn leading_to(address: SocketAddr) -> Option<IpAddr> {
     let any = if address.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
     let socket = UdpSocket::bind(any).ok()?;

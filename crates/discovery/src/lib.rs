@@ -1,13 +1,13 @@
-//! Clusters on the local network: announced and found by DNS-SD over multicast DNS (RFC 6762, RFC 6763). An announcement only says
-//! where to look; whoever reads one believes nothing in it.
+//! Cluster discovery on the local network, by DNS-SD over multicast DNS (RFC 6762, RFC 6763). An announcement is an
+//! untrusted hint about where to connect.
 //!
 //! | record | content |
 //! |---|---|
 //! | service | `_coffer._tcp.local` |
 //! | instance and host name | 16 random hexadecimal digits, new at each start |
-//! | TXT `txtvers`, `id` | `1`; the cluster id |
+//! | TXT `txtvers`, `id` | `1`; the cluster ID |
 //! | TXT `at` | `host:port` of a gateway |
-//! | TXT `name` | what the gateway's certificate is good for, where that is not the host in `at` |
+//! | TXT `name` | the name in the gateway's certificate, if it is not the host in `at` |
 
 mod interfaces;
 
@@ -22,54 +22,52 @@ pub use interfaces::{Interface, Use, interfaces, leading_to, network_changed};
 
 const SERVICE: &str = "_coffer._tcp.local.";
 const VERSION: &str = "1";
-/// The most announcements that are looked at, of clusters that are known and of others.
+/// Maximum announcements collected, separately for known and for unknown clusters.
 const FOUND_MAX: usize = 64;
-/// The longest address or name that is taken.
+/// Maximum length of an announced address or name.
 const TEXT_BYTES_MAX: usize = 253 + 6;
 
-/// Why nothing can be announced or found.
 #[derive(Debug, thiserror::Error)]
 #[error("multicast DNS is unavailable")]
 pub struct DiscoveryError(#[from] mdns_sd::Error);
 
-/// A cluster, as somebody announces it.
+/// An announced gateway of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Announcement {
-    /// Which cluster it is said to be.
+    /// The claimed cluster ID.
     pub cluster: ClusterId,
     /// `host:port` of a gateway.
     pub at: String,
-    /// What its certificate is good for; its host where this is none.
+    /// The name in the gateway's certificate; `None` means its host.
     pub server_name: Option<String>,
 }
 
-/// An announcement that somebody makes.
+/// A received announcement.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Found {
-    /// The random name of whoever makes it.
+    /// The announcer's random instance name.
     pub instance: String,
-    /// What it says.
     pub announcement: Announcement,
 }
 
-/// An announcement that is being made, until it is dropped.
+/// An active announcement, withdrawn on drop.
 pub struct Announcing {
     daemon: ServiceDaemon,
-    /// What it is called.
+    /// Its random instance name.
     pub instance: String,
 }
 
 impl Drop for Announcing {
     fn drop(&mut self) {
-        // It says goodbye with that. If it cannot, the announcement ends by its time.
+        // Shutdown sends the mDNS goodbye. If it fails, the records expire by their TTL.
         let _ = self.daemon.shutdown();
     }
 }
 
-/// Where something is announced.
+/// The interfaces on which to announce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reach {
-    /// On all interfaces but the loopback one; an address on that one is announced there only.
+    /// All interfaces except loopback. A loopback gateway is announced only on loopback.
     Everywhere,
     /// On the interfaces with these addresses.
     Only(Vec<IpAddr>),
@@ -103,8 +101,8 @@ pub fn announce(what: &Announcement, reach: &Reach) -> Result<Announcing, Discov
     Ok(Announcing { daemon, instance })
 }
 
-/// What is announced, as far as it is heard within a time. Of very many announcements those of clusters that `is_known` knows are
-/// not left out for others.
+/// Collects announcements for the duration `within`. Known clusters have a separate limit, so that a flood of others
+/// cannot displace them.
 pub async fn browse(
     within: Duration,
     is_known: impl Fn(&ClusterId) -> bool,
@@ -129,7 +127,7 @@ pub async fn browse(
     Ok(found)
 }
 
-/// An announcement that has the form of one.
+/// Parses and validates the TXT properties of an announcement.
 fn parse(text: &TxtProperties) -> Option<Announcement> {
     let value = |key| text.get_property_val_str(key);
     let is_plain = |text: &&str| {
@@ -146,7 +144,7 @@ fn parse(text: &TxtProperties) -> Option<Announcement> {
 
 fn instance() -> String {
     let mut random = [0; 8];
-    // Without randomness two machines have one name, which multicast DNS finds out.
+    // Without randomness, names may collide, which multicast DNS detects.
     let _ = getrandom::fill(&mut random);
     random.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -161,7 +159,7 @@ mod tests {
         info.get_properties().clone()
     }
 
-    /// Goal: what anybody on a network sends steers no terminal and no command line. Method: one thing wrong at a time.
+    /// Untrusted announcements must not inject terminal escapes or extra addresses. Each case corrupts one field.
     #[test]
     fn what_is_no_announcement_is_passed_over() {
         let id = ClusterId::from_bytes([7; 32]).to_string();
