@@ -19,7 +19,7 @@ fn take(secret: &mut String) -> Zeroizing<String> {
     Zeroizing::new(std::mem::take(secret))
 }
 
-/// Describes a new session, and attributes the call to it.
+/// Builds the token response for a new session, and attributes the call to it in the audit log.
 fn token_of(begun: &CustodySession, about: &Note) -> pb::SessionToken {
     about.user(begun.session.name().as_str());
     about.add(|subject| {
@@ -103,7 +103,7 @@ impl Files {
         let new = take(&mut request.get_mut().new_password);
         let (about, from, host) =
             (note_of(&request), network(&request), self.sessions.host(&request)?);
-        // At a gateway, the token shows that the user is in its custody, so it may see this password.
+        // On a gateway, a valid token proves gateway custody, so the gateway may see this password.
         let Call { hash, session, place: _place, message } = self.admit(request).await?;
         let _login = self.limits.login(from).await?;
         let (name, refused) = (session.name(), |error| self.refused(&hash, &error));
@@ -117,7 +117,7 @@ impl Files {
         Ok(pb::ChangePasswordResponse { session: Some(token_of(&begun, &about)) })
     }
 
-    /// Whether this is a gateway, and the user's keys must never be opened at one.
+    /// Whether this is a gateway and the user is in local custody, so that their keys must not be unlocked here.
     async fn needs_local_console(&self, name: &UserName) -> Result<bool, Status> {
         if self.sessions.local().is_some() {
             return Ok(false);
@@ -198,7 +198,7 @@ impl AccountService for Files {
             ClientError::Invalid { .. } => refusal(&ClientError::WrongRecoveryCode),
             error => refusal(&error),
         })?;
-        // The new code exists only here, so a failed login must not fail the call.
+        // The new recovery code is not stored anywhere, so a failed login must not fail the call.
         let begun = self.sessions.login(host, &name, &password).await.ok();
         Ok(Response::new(pb::RecoverResponse {
             session: begun.map(|begun| token_of(&begun, &note_of(&request))),

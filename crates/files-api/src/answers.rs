@@ -1,5 +1,5 @@
-//! What the engine found, and what it refused, in the words of the files API. No refusal repeats a path,
-//! a name or content: its reason says what was wrong, and the caller knows what was asked for.
+//! Converts the client engine's results and errors to protobuf messages and gRPC statuses, and parses request fields.
+//! Errors never echo a path, a name or content.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,32 +20,28 @@ use coffer_service::grpc::status::{Reason, status, status_with_retry};
 use prost_types::Timestamp;
 use tonic::{Code, Status};
 
-/// What a caller is told to wait when the cluster does not answer.
+/// Retry hint when the cluster is unavailable.
 const CLUSTER_PAUSE: Duration = Duration::from_secs(1);
-/// What a caller is told to wait whose name was tried too often; attempts are counted by the minute.
+/// Retry hint after too many login attempts, which are counted per minute.
 const ATTEMPTS_PAUSE: Duration = Duration::from_secs(30);
 
-/// An argument that cannot be used.
 pub(crate) fn invalid(reason: Reason, message: &str) -> Status {
     status(Code::InvalidArgument, reason, message, &[])
 }
 
-/// Somebody who did not prove who they are.
 pub(crate) fn unauthenticated(reason: Reason, message: &str) -> Status {
     status(Code::Unauthenticated, reason, message, &[])
 }
 
-/// Reads a path with the one validator there is.
 pub(crate) fn remote_path(text: &str) -> Result<RemotePath, Status> {
     text.parse().map_err(|why: NameError| invalid(Reason::PathInvalid, &why.to_string()))
 }
 
-/// Reads the name of a user.
 pub(crate) fn user_name(text: &str) -> Result<UserName, Status> {
     text.parse().map_err(|why: NameError| invalid(Reason::NameInvalid, &why.to_string()))
 }
 
-/// What a failure of the engine is for the caller.
+/// Maps an engine error to a gRPC status with a reason code.
 pub(crate) fn refusal(error: &ClientError) -> Status {
     use ClientError as E;
     let (code, reason, message) = match error {
@@ -107,7 +103,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
             "registration requires a valid, unused invite",
         ),
         E::KeyChanged { .. } => {
-            // The caller has to ask that person; an administrator, why the cluster says so.
+            // The caller must check with that user; log it so that an administrator investigates the cluster.
             tracing::error!("the cluster returned a user key that differs from the pinned key");
             let text = "this user's key has changed: someone may be impersonating them; compare fingerprints over a \
                  separate channel";
@@ -181,7 +177,7 @@ pub(crate) fn refusal(error: &ClientError) -> Status {
         E::Tampered { .. }
         | E::WrongCluster { .. }
         | E::Contradicted { is_about_log: false, .. } => {
-            // Nobody else sees this: the caller gets the refusal, an administrator has to look.
+            // Only the caller sees the status, so log it for administrators too.
             tracing::error!("cluster response failed verification; it may have been tampered with");
             (
                 Code::DataLoss,
@@ -238,7 +234,7 @@ pub(crate) fn report(session: &Session, error: &ClientError) {
     }
 }
 
-/// Paths in the form that requests take.
+/// Formats paths as requests accept them.
 pub(crate) fn exact(paths: &[RemotePath]) -> Vec<String> {
     paths.iter().map(RemotePath::exact).collect()
 }
@@ -254,13 +250,13 @@ pub(crate) fn access_effects(effects: &[AccessEffect]) -> Vec<pb::AccessEffect> 
     effects.iter().map(effect).collect()
 }
 
-/// What a put led to, and the digest of what was put.
+/// Builds the result of a put from the engine's report and the content's digest.
 pub(crate) fn written(report: &Report, sha256: Bytes) -> pb::Written {
     let (version, length) = (report.version, report.length);
     pb::Written { version, length, etag: report.etag.clone().unwrap_or_default(), sha256 }
 }
 
-/// A name of a directory.
+/// Converts a directory entry.
 pub(crate) fn entry(directory: &RemotePath, entry: EntryInfo) -> Result<pb::File, Status> {
     let path = directory.join(entry.name.clone());
     let path = path.map_err(|why| invalid(Reason::PathInvalid, &why.to_string()))?;
@@ -283,7 +279,7 @@ fn name_in(names: &Names, id: &PrincipalId) -> String {
     names.get(id).map(ToString::to_string).unwrap_or_default()
 }
 
-/// How something left a path.
+/// Converts the record of how an item left its path.
 fn gone(gone: &Gone, names: &Names) -> pb::Gone {
     let how = match gone.how {
         How::Removed => pb::GoneHow::Removed,
@@ -307,7 +303,7 @@ pub(crate) fn trash_item(item: TrashItem, replaced: bool, names: &Names) -> pb::
     }
 }
 
-/// The moment that a caller names.
+/// Parses the point in time of a request: a timestamp, a revision or neither.
 pub(crate) fn moment_of(at: Option<Timestamp>, revision: u64) -> Result<Option<Moment>, Status> {
     match (at, revision) {
         (None, 0) => Ok(None),
@@ -317,7 +313,7 @@ pub(crate) fn moment_of(at: Option<Timestamp>, revision: u64) -> Result<Option<M
     }
 }
 
-/// The time in a field.
+/// Parses a timestamp. `field` names it in the error.
 pub(crate) fn log_time(field: &str, at: &Timestamp) -> Result<LogTime, Status> {
     let ms =
         at.seconds.checked_mul(1000).map(|ms| ms.saturating_add(i64::from(at.nanos) / 1_000_000));
@@ -331,7 +327,7 @@ pub(crate) fn log_time(field: &str, at: &Timestamp) -> Result<LogTime, Status> {
     Ok(LogTime::from_unix_ms(ms.ok_or_else(why)?))
 }
 
-/// When a file was last changed, in nanoseconds since the Unix epoch, as its writer says.
+/// Converts a client's `modified_at` to nanoseconds since the Unix epoch.
 pub(crate) fn nanoseconds(at: &Timestamp) -> Result<i64, Status> {
     let nanos = Some(i64::from(at.nanos)).filter(|nanos| (0..1_000_000_000).contains(nanos));
     let seconds = at.seconds.checked_mul(1_000_000_000);
@@ -339,7 +335,6 @@ pub(crate) fn nanoseconds(at: &Timestamp) -> Result<i64, Status> {
     both.ok_or_else(|| invalid(Reason::ArgumentInvalid, "`modified_at` is out of range"))
 }
 
-/// What a path leads to.
 pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
     pb::File {
         path: path.exact(),
@@ -361,7 +356,6 @@ pub(crate) fn file(path: &RemotePath, stat: Stat) -> pb::File {
     }
 }
 
-/// A version of a file.
 pub(crate) fn version(info: &VersionInfo, names: &Names) -> pb::FileVersion {
     pb::FileVersion {
         version: info.version,
@@ -377,7 +371,7 @@ pub(crate) fn version(info: &VersionInfo, names: &Names) -> pb::FileVersion {
     }
 }
 
-/// A time in milliseconds since the Unix epoch.
+/// Converts milliseconds since the Unix epoch.
 pub(crate) fn timestamp_ms(ms: u64) -> Timestamp {
     timestamp(i64::try_from(ms).unwrap_or(i64::MAX).saturating_mul(1_000_000))
 }
@@ -387,7 +381,7 @@ fn timestamp(ns: i64) -> Timestamp {
     Timestamp { seconds: ns.div_euclid(1_000_000_000), nanos }
 }
 
-/// An invite as it is written; none where it is left out.
+/// Decodes a hexadecimal invite; `None` if it is empty.
 pub(super) fn invite_of(text: &str) -> Result<Option<Vec<u8>>, Status> {
     let invite = Some(text).filter(|text| !text.is_empty()).map(hex::decode).transpose();
     invite.map_err(|_| invalid(Reason::InviteMalformed, "the invite must be hexadecimal"))

@@ -27,9 +27,9 @@ use crate::download::{Content, SLOW_AFTER};
 
 /// The central directory stays in memory until the end. This bounds it, and allows for about 500,000 entries.
 const DIRECTORY_BYTES_MAX: usize = 96 << 20;
-/// What an entry takes in memory besides its name.
+/// Memory per entry, excluding its name.
 const ENTRY_BYTES: usize = 128;
-/// Files that are opened ahead, and the size up to which they are also read ahead.
+/// How many files are opened ahead, and the size up to which their content is also prefetched.
 const FILES_AHEAD: usize = 32;
 const SMALL_BYTES: u64 = 128 << 10;
 /// Small entries are sent together.
@@ -37,7 +37,7 @@ const FLUSH_BYTES: usize = 64 << 10;
 
 type Piece = Result<Option<Bytes>, Status>;
 
-/// The bytes of an archive.
+/// The byte stream of an archive.
 pub(crate) struct Archive(mpsc::Receiver<Piece>);
 
 impl Content for Archive {
@@ -45,7 +45,7 @@ impl Content for Archive {
         self.0.recv().await.unwrap_or_else(|| Err(refusal(&ClientError::Stopped)))
     }
 
-    /// The task that writes the archive pauses by itself.
+    /// A no-op: the writer task pauses its own read-ahead under backpressure.
     fn pause(&mut self) {}
 }
 
@@ -62,7 +62,7 @@ pub(crate) fn start(session: Session, paths: Vec<RemotePath>) -> Archive {
     Archive(pieces)
 }
 
-/// Collects what the zip writer writes, until it is sent.
+/// Buffers the zip writer's output until it is sent.
 #[derive(Clone)]
 struct Output {
     buffer: Arc<Mutex<Vec<u8>>>,
@@ -123,7 +123,7 @@ async fn open(session: &Session, visit: &Visit) -> Result<Item, ClientError> {
     Ok(Item::File(bytes, None))
 }
 
-/// Windows reads `\` as a separator and `:` as a drive or a stream. Different names stay different.
+/// Escapes `\` and `:`, which Windows reads as a separator and a drive or stream. Distinct names stay distinct.
 fn escaped(name: &str) -> String {
     let name = name.replace("%25", "%2525").replace("%3A", "%253A").replace("%5C", "%255C");
     name.replace(':', "%3A").replace('\\', "%5C")
@@ -166,7 +166,7 @@ async fn write(session: &Session, paths: Vec<RemotePath>, output: &Output) -> Re
         });
         Ok::<_, ClientError>(stream::iter([Ok(first)]).chain(rest))
     });
-    // These are tasks because they are not polled while a large file is copied, and would keep its turn on the cores.
+    // Spawn tasks: plain futures would not be polled while a large file is copied, and would hold their CPU permits.
     let opened = walks.try_flatten().map_ok(|visit: Visit| {
         let session = session.clone();
         let task =

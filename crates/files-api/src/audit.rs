@@ -14,11 +14,11 @@ use tonic::{Request, Response, Status};
 use super::answers::{invalid, remote_path, user_name};
 use super::{Call, Files, page_size};
 
-/// Paths that are looked up for one event.
+/// Maximum number of paths resolved per event.
 const PATHS_PER_EVENT: usize = 20;
 /// A page ends early at this size, so that it fits the default message limit of gRPC clients.
 const PAGE_BYTES_MAX: usize = 1 << 20;
-/// Newest first: the most events that are read from one window of time, and the most windows per page.
+/// Newest-first listing: maximum events per time window, and maximum windows per page.
 const WINDOW_EVENTS_MAX: usize = 4000;
 const WINDOWS_MAX: usize = 48;
 
@@ -112,8 +112,9 @@ async fn oldest_first(
     Ok(Page { events, next_page_token, unreachable })
 }
 
-/// Members read their logs forwards only, so this reads windows of time from the end: a wider one after a sparse window, and a
-/// narrower one in place of a crowded window. The token is the end of the next window, so a page never splits a millisecond.
+/// Members read their logs forwards only, so this reads time windows backwards from the end. The window widens after a
+/// sparse one, and a full one is retried narrower. The page token is the end of the next window, so a page never splits
+/// a millisecond.
 async fn newest_first(
     session: &Session,
     query: EventQuery,

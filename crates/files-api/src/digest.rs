@@ -1,5 +1,5 @@
-//! The SHA-256 of plain content, by which a client can compare it with its own file. The cluster keeps none: it is computed
-//! while content passes through here, and where somebody asks for it.
+//! SHA-256 digests of plaintext, which clients compare with their local files. The cluster stores none: they are
+//! computed during uploads, or on request.
 
 use std::sync::Arc;
 
@@ -9,17 +9,16 @@ use futures_util::{StreamExt, TryStreamExt};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 
-/// The digest of content that is there as a whole.
 pub(crate) fn sha256_of(bytes: &[u8]) -> Bytes {
     Bytes::copy_from_slice(&Sha256::digest(bytes))
 }
 
-/// The digest of content that comes in pieces. Its copies are of the same content.
+/// An incremental SHA-256. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct PassingDigest(Arc<Mutex<Sha256>>);
 
 impl PassingDigest {
-    /// The same pieces, which are taken into account as they pass.
+    /// Wraps a stream so that each piece is hashed as it passes.
     pub(crate) fn of(&self, pieces: PieceStream) -> PieceStream {
         let digest = self.clone();
         pieces.inspect_ok(move |piece| digest.take(piece)).boxed()
@@ -29,7 +28,7 @@ impl PassingDigest {
         self.0.lock().update(bytes);
     }
 
-    /// The digest of what has passed so far.
+    /// The digest of the bytes hashed so far.
     pub(crate) fn so_far(&self) -> Bytes {
         let digest = self.0.lock().clone();
         Bytes::copy_from_slice(&digest.finalize())

@@ -1,6 +1,5 @@
-//! Files on their way out as streams. How fast one goes is up to its client; what it costs here while the client is
-//! slow is not. What was read ahead is given back then, and read again later; and a client that takes nothing at all
-//! keeps its place for a bounded time.
+//! Streaming downloads with backpressure. For a slow client, read-ahead is dropped and fetched again later. A stalled
+//! client loses its permit after a timeout.
 
 use std::time::Duration;
 
@@ -15,24 +14,24 @@ use tonic::{Code, Status};
 
 use super::answers::{refusal, report};
 
-/// Content of one message: small, so that a slow client is seen to take some of it.
+/// Bytes per message. Small, so that a slow client still shows progress.
 const MESSAGE_BYTES_MAX: usize = 256 << 10;
-/// Messages that wait for the client.
+/// Messages buffered for the client.
 const MESSAGES_AHEAD: usize = 4;
-/// A client that takes no message for so long is slow: nothing is read ahead for it.
+/// Read-ahead stops if the client accepts no message for this long.
 pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(2);
-/// How long a client may then go on taking none. At 1 KiB/s one has gone by that time.
+/// The download fails after this further time without progress. At 1 KiB/s, one message takes less.
 const UNTAKEN_MAX: Duration = Duration::from_secs(5 * 60);
 
-/// What is sent.
+/// A source of download bytes.
 pub(crate) trait Content: Send + 'static {
-    /// The next bytes; none at the end.
+    /// The next bytes, or `None` at the end.
     fn next(&mut self) -> impl Future<Output = Result<Option<Bytes>, Status>> + Send;
-    /// Gives back what was read ahead.
+    /// Drops the read-ahead buffers.
     fn pause(&mut self);
 }
 
-/// The session reports a failed verification.
+/// The session is used to report verification failures.
 impl Content for (FileReader, Session) {
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         let piece = self.0.next().await.inspect_err(|error| report(&self.1, error));
@@ -45,17 +44,17 @@ impl Content for (FileReader, Session) {
     }
 }
 
-/// What the client gets: some bytes, or the end. A stream that only stops was cut off.
+/// `Ok(None)` marks the end. A channel that closes without it was cut off.
 type Message = Result<Option<Bytes>, Status>;
 
-/// The messages of a file. `place` is given back when all are taken, or it is given up.
+/// Streams `content` as messages. `permit` is released when the download completes or is abandoned.
 pub(crate) fn messages(
     content: impl Content,
     place: impl Send + 'static,
 ) -> BoxStream<'static, Result<Bytes, Status>> {
     let (to, messages) = mpsc::channel(MESSAGES_AHEAD);
     tokio::spawn(for_present_caller(async move {
-        // Where this ends early, the client is gone or too slow, and is told so by the channel.
+        // An early return means that the client is gone or too slow; the closed channel signals that.
         let _ = send(content, &to).await;
         drop(place);
     }));
@@ -83,7 +82,7 @@ async fn send(mut content: impl Content, to: &Sender<Message>) -> Option<()> {
     }
 }
 
-/// Room for one more message, as soon as the client has taken one.
+/// Waits for channel capacity, pausing read-ahead if the client is slow. `None` if it is gone or stalled.
 async fn room<'a>(
     content: &mut impl Content,
     to: &'a Sender<Message>,
@@ -109,7 +108,7 @@ mod tests {
 
     use super::*;
 
-    /// Some pieces of more than a message each.
+    /// Yields `left` pieces, each larger than one message.
     struct Pieces {
         left: usize,
         pauses: Arc<AtomicUsize>,
@@ -129,8 +128,7 @@ mod tests {
         }
     }
 
-    /// Goal: a slow client gets the whole file, and nothing is read ahead for it meanwhile. Method: one that takes a
-    /// message each minute, and one that takes them at once, on a clock of the test's own.
+    /// Read-ahead is paused for a client that reads one message per minute, and not for a fast one.
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_gets_everything_and_holds_little() {
         for (each, is_slow) in [(Duration::from_secs(60), true), (Duration::ZERO, false)] {
@@ -145,12 +143,11 @@ mod tests {
             assert_eq!(bytes, 5 * PIECE_BYTES);
             assert_eq!(pauses.load(Ordering::Relaxed) > 0, is_slow);
             tokio::task::yield_now().await;
-            assert_eq!(Arc::strong_count(&place), 1, "the place is free");
+            assert_eq!(Arc::strong_count(&place), 1, "the permit is released");
         }
     }
 
-    /// Goal: a client that takes nothing loses its place in bounded time, and never mistakes what it has for the
-    /// whole file. Method: it takes one message, and goes on after the place was given back.
+    /// A stalled client loses its permit, and then gets an error instead of a truncated file.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_takes_nothing_loses_its_place() {
         let place = Arc::new(());
@@ -158,9 +155,9 @@ mod tests {
         let mut messages = messages(content, Arc::clone(&place));
         messages.next().await.unwrap().unwrap();
         tokio::time::sleep(UNTAKEN_MAX / 2).await;
-        assert_eq!(Arc::strong_count(&place), 2, "it is waited for");
+        assert_eq!(Arc::strong_count(&place), 2, "the permit is still held");
         tokio::time::sleep(UNTAKEN_MAX).await;
-        assert_eq!(Arc::strong_count(&place), 1, "the place is free");
+        assert_eq!(Arc::strong_count(&place), 1, "the permit is released");
         let rest: Vec<_> = messages.collect().await;
         let (last, before) = rest.split_last().unwrap();
         assert!(before.iter().all(Result::is_ok));
@@ -169,7 +166,6 @@ mod tests {
         assert_eq!(reason_of(refused).unwrap().code, "TOO_SLOW");
     }
 
-    /// A client that is gone gives its place back at once.
     #[tokio::test(start_paused = true)]
     async fn a_client_that_is_gone_holds_nothing() {
         let place = Arc::new(());

@@ -1,4 +1,4 @@
-//! Looking for names below a directory, a bounded number of names at a time.
+//! Paged search for names below a directory, by substring or glob.
 
 use coffer_client::{FindLimits, Session};
 use coffer_model::name::RemotePath;
@@ -9,12 +9,11 @@ use tonic::Status;
 
 use super::answers::{entry, invalid, refusal, report};
 
-/// Names one call looks at.
+/// Maximum number of names scanned per call.
 const NAMES_MAX: usize = 20_000;
 /// The longest pattern, in bytes.
 const PATTERN_BYTES_MAX: usize = 256;
 
-/// How a name has to be.
 pub(crate) struct Wanted {
     pattern: Pattern,
     ignores_case: bool,
@@ -51,8 +50,7 @@ impl Wanted {
     }
 }
 
-/// Whether a name is like a pattern: `*` stands for any characters, `?` for one. Only the last `*` is
-/// ever taken up again, so it takes at most pattern times name steps.
+/// Glob match: `*` matches any characters, `?` one. Backtracks only to the last `*`, so the cost is O(pattern × name).
 fn is_like(pattern: &[char], name: &[char]) -> bool {
     let (mut at, mut from) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
@@ -77,7 +75,7 @@ fn is_like(pattern: &[char], name: &[char]) -> bool {
     pattern[at..].iter().all(|rest| *rest == '*')
 }
 
-/// Looks below a directory for at most `limit` names; gives how to go on, too.
+/// Returns up to `limit` matches below a directory, and the next page token.
 pub(crate) async fn find(
     session: &Session,
     below: &RemotePath,

@@ -1,8 +1,9 @@
 //! The files API: gRPC services that take and return plaintext. They run the same client engine as the command line,
-//! over the [`Engine`] that the host supplies: a gateway for users in gateway custody, or a process on the user's machine.
+//! over the [`Engine`] that the host supplies: a gateway for users in gateway custody, or a process on the user's
+//! machine.
 //!
-//! What is here turns messages into calls of the engine and back. Keys are in [`sessions`], bounds in
-//! [`limits`], the queues before them in [`places`]. Passwords, tokens, paths and content appear in no log line, refusal or metric.
+//! This crate translates between messages and engine calls. Keys are in [`sessions`], concurrency limits in [`limits`]
+//! and their queues in [`semaphore`]. Passwords, tokens, paths and content never appear in logs, errors or metrics.
 
 mod account;
 mod answers;
@@ -66,23 +67,22 @@ pub use crate::traffic::Served;
 pub use crate::transfers::{Content, Download};
 use crate::uploads::{Owner, Uploads};
 
-/// Names or versions on a page where the caller does not say.
+/// Default page size.
 const PAGE_SIZE: u32 = 200;
-/// How often what is idle is looked for.
+/// How often idle sessions, uploads and links are expired.
 const SWEEP_EVERY: Duration = Duration::from_secs(20);
-/// How long the client of an upload stream may be silent between two messages: as long as between the pieces of
-/// an upload in many calls.
+/// Maximum pause between two messages of an upload stream; the same as for a multipart upload.
 const PAUSE_MAX: Duration = uploads::IDLE_MAX;
-/// How much of a download is read ahead: enough to keep its client busy, and no more of the session's room.
+/// Read-ahead per download: enough to keep the client busy without exhausting the session's memory budget.
 const READ_AHEAD_BYTES: u64 = 4 << 20;
-/// All the permission bits there are, with setuid, setgid and sticky.
+/// All permission bits, including setuid, setgid and sticky.
 const MODE_MAX: u32 = 0o7777;
-/// The longest target of a symbolic link, as Linux has it.
+/// Linux's limit on a symlink target.
 const LINK_TARGET_BYTES_MAX: usize = 4095;
-/// The longest name of a put.
+/// Maximum length of a put's idempotency key.
 const REQUEST_ID_BYTES_MAX: usize = 64;
 
-/// Implements the services that take a bearer token, and such calls of the other services.
+/// Implements all RPCs that are authenticated by a bearer token.
 pub struct Files {
     sessions: Sessions,
     uploads: Uploads,
@@ -92,7 +92,7 @@ pub struct Files {
     served: Arc<Served>,
 }
 
-/// A call that may go on.
+/// An authenticated request that holds a concurrency permit.
 struct Call<M> {
     hash: CertificateHash,
     session: Session,
@@ -101,8 +101,8 @@ struct Call<M> {
 }
 
 impl Files {
-    /// Serves users in gateway custody, and counts their content in `served`. `serves_links` says whether the gateway serves
-    /// [`Self::download`] over HTTP.
+    /// Serves users in gateway custody, and counts their traffic in `served`. `serves_links` says whether the gateway
+    /// serves [`Self::download`] over HTTP.
     pub fn at_gateway(engine: Engine, served: Arc<Served>, serves_links: bool) -> Self {
         Self::new(Sessions::new(engine, None), served, serves_links)
     }
@@ -146,7 +146,7 @@ impl Files {
         Ok(Response::new(coffer_health::report(status)))
     }
 
-    /// Shows in the metrics how much of each bound is used.
+    /// Registers the usage of each limit as a metric.
     pub fn show_in(self: &Arc<Self>, metrics: &Metrics) {
         self.limits.show_in(metrics);
         self.uploads.show_in(metrics);
@@ -156,7 +156,7 @@ impl Files {
         });
     }
 
-    /// Wipes what is idle, until shutdown.
+    /// Expires idle uploads, links and sessions until shutdown.
     pub async fn sweep(self: Arc<Self>, shutdown: Shutdown) {
         loop {
             tokio::select! {
@@ -172,7 +172,8 @@ impl Files {
         }
     }
 
-    /// Fails if an earlier answer to the session was false: the next call is the first chance to say so.
+    /// Authenticates a request. Fails if a cross-check has contradicted an earlier response, since this is the first
+    /// chance to report it.
     async fn session_of<M>(
         &self,
         request: &Request<M>,
@@ -182,7 +183,7 @@ impl Files {
         session.take_contradiction().map_or(Ok((hash, session)), |error| Err(refusal(&error)))
     }
 
-    /// Finds the session of a call, and room for it, when it is its turn.
+    /// Authenticates a unary call and waits for a permit.
     async fn admit<M: Message>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let bytes = request.get_ref().encoded_len();
         let (hash, session) = self.session_of(&request, bytes).await?;
@@ -190,14 +191,14 @@ impl Files {
         Ok(Call { hash, session, place, message: request.into_inner() })
     }
 
-    /// Finds the session of a call that takes as long as a stream, and room for it, if there is some.
+    /// Authenticates a long-running call and takes a stream permit without waiting.
     async fn admit_stream<M>(&self, request: Request<M>) -> Result<Call<M>, Status> {
         let (hash, session) = self.session_of(&request, 0).await?;
         let place = self.limits.streams.enter(session.principal())?;
         Ok(Call { hash, session, place, message: request.into_inner() })
     }
 
-    /// Why a put was refused, with what its caller needs to go on.
+    /// The status for a failed put, with the details that the caller needs to retry.
     async fn put_refused(
         &self,
         hash: &CertificateHash,
@@ -213,7 +214,7 @@ impl Files {
                 status(Code::NotFound, Reason::FileNotFound, text, &facts)
             }
             ClientError::Conflict { .. } => {
-                // Only a help: where it cannot be told, the refusal stands by itself.
+                // Best effort: without the current version, return the plain error.
                 let Ok(now) = session.stat(path).await else { return refusal(error) };
                 if if_version == Some(0) {
                     return refusal(&ClientError::Exists { what: String::new() });
@@ -230,8 +231,8 @@ impl Files {
         }
     }
 
-    /// The session as of the moment that a call names; `is_named` says whether the call names something else that is not
-    /// of the present.
+    /// The session as of the requested point in time, if any. `selects_history` is set if the request also selects a
+    /// version or deleted entries, which is invalid with `at`.
     async fn as_of(
         &self,
         hash: &CertificateHash,
@@ -252,7 +253,8 @@ impl Files {
         })
     }
 
-    /// What a failure is for the caller. A session that the cluster has ended is not kept open here.
+    /// Maps an engine error to a status. Also evicts a session that the cluster has ended, and reports verification
+    /// failures.
     fn refused(&self, hash: &CertificateHash, error: &ClientError) -> Status {
         if matches!(error, ClientError::SessionExpired) {
             self.end_transfers(hash);
@@ -280,7 +282,7 @@ impl Files {
         self.links.revoke(|link| link.owner.session == *hash);
     }
 
-    /// The names of users, by ID.
+    /// Resolves user IDs to names.
     async fn names(
         &self,
         hash: &CertificateHash,
@@ -302,7 +304,7 @@ fn page_token(token: &str) -> Option<&str> {
     Some(token).filter(|token| !token.is_empty())
 }
 
-/// How a file is put, and whether directories are made for it.
+/// The validated options of a put, and whether to create missing parents.
 struct Choices {
     options: PutOptions,
     parents: bool,
@@ -326,10 +328,10 @@ impl Choices {
     }
 }
 
-/// Makes the directories above a path that are not there.
+/// Creates the missing parent directories of a path.
 async fn make_parents(session: &Session, path: &RemotePath) -> Result<(), ClientError> {
     match path.split() {
-        // A home is there, and has no name below itself.
+        // The home directory always exists.
         Some((parent, _)) if !parent.names().is_empty() => session.mkdir(&parent, true).await,
         _ => Ok(()),
     }
@@ -343,8 +345,8 @@ fn content_fits(bytes: usize) -> Result<(), Status> {
     Err(invalid(Reason::ContentTooLarge, text))
 }
 
-/// The write of a put that has a name. Another path or other content gives another write, so a name that
-/// is used twice by mistake makes two versions and loses nothing.
+/// Derives a put's write ID from its idempotency key, path and content. A key that is reused by mistake therefore
+/// creates a second version instead of losing a write.
 fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId>, Status> {
     if request_id.is_empty() {
         return Ok(None);
@@ -362,10 +364,10 @@ fn write_of(request_id: &str, path: &str, bytes: &[u8]) -> Result<Option<WriteId
     Ok(Some(WriteId::from_bytes(id)))
 }
 
-/// Why a stream made no file, where that is the stream's own fault.
+/// The error of a failed upload stream, if the stream itself was the cause.
 type Fault = Arc<Mutex<Option<Status>>>;
 
-/// The content of a stream. One that breaks, stalls, or is not as it should be, makes no file; `fault` says why.
+/// The content of an upload stream. A broken, stalled or malformed stream aborts the put and sets `fault`.
 fn pieces_of(
     parts: Streaming<pb::PutStreamRequest>,
     fault: &Fault,
@@ -389,8 +391,8 @@ fn pieces_of(
     pieces.boxed()
 }
 
-/// What the caller is told of a stream that cannot be read on: what the layer below says, where it gives a reason, as
-/// for a client that was silent for too long.
+/// The status for an unreadable stream: the transport's own if it has a reason code, such as a timeout, and otherwise
+/// `STREAM_MALFORMED`.
 fn stream_fault(broken: Status) -> Status {
     match reason_of(&broken) {
         Some(_) => broken,
@@ -454,8 +456,7 @@ impl FilesService for Files {
         let bytes = match content {
             Some(pb::put_request::Content::Data(bytes)) => bytes,
             Some(pb::put_request::Content::Text(text)) => Bytes::from(text),
-            // A client of a later release may have sent content of a kind that is not known here; to take it
-            // for an empty file would be to put one over what is there.
+            // A newer client may have sent an unknown kind of content. Treating it as empty would overwrite the file.
             None => {
                 let text = "content is missing: set `data` or `text` (empty for an empty file)";
                 return Err(invalid(Reason::ContentMissing, text));
@@ -647,7 +648,7 @@ impl FilesService for Files {
         let path = remote_path(&message.path)?;
         let (size, token) = (page_size(message.page_size), page_token(&message.page_token));
         if path.home().is_none() && token.is_some() {
-            // All homes are on one page, so no token is of it.
+            // All homes fit on one page, so no token is valid here.
             return Err(refusal(&ClientError::WrongPageToken));
         }
         let session = self
@@ -674,7 +675,7 @@ impl FilesService for Files {
     ) -> Result<Response<pb::StatResponse>, Status> {
         let with_sha256 = request.get_ref().with_sha256;
         let call = match with_sha256 {
-            // To read a whole file takes as long as a download of it.
+            // Hashing reads the whole file, so it counts as a stream.
             true => self.admit_stream(request).await?,
             false => self.admit(request).await?,
         };
@@ -685,7 +686,7 @@ impl FilesService for Files {
         let refused = |error: ClientError| self.refused(&hash, &error);
         let mut file = file(&path, session.stat(&path).await.map_err(refused)?);
         if with_sha256 && file.kind() == pb::FileKind::File {
-            // As of a moment there is one version, and none can be named.
+            // A past view has exactly one version, and does not accept a version number.
             let version = Some(file.version).filter(|_| at.is_none());
             let reader = session.open_range(&path, version, 0, u64::MAX).await.map_err(refused)?;
             let mut reader = reader.with_read_ahead(READ_AHEAD_BYTES).with_download_of(None);
@@ -846,7 +847,7 @@ impl FilesService for Files {
         request: Request<pb::GetQuotaRequest>,
     ) -> Result<Response<pb::GetQuotaResponse>, Status> {
         let Call { hash, session, place: _place, .. } = self.admit(request).await?;
-        // How much somebody uses is nothing the cluster signs: it is a help, and no promise.
+        // Usage is not signed by the cluster, so it is only advisory.
         let usage = session.usage().await.map_err(|error| self.refused(&hash, &error))?;
         let (used_bytes, limit_bytes) = (usage.used_bytes, usage.quota_bytes);
         Ok(Response::new(pb::GetQuotaResponse { used_bytes, limit_bytes }))
@@ -892,7 +893,6 @@ impl FilesService for Files {
 mod tests {
     use super::*;
 
-    /// Goal: a client that was too slow is told so, and may try again; only what is no message is malformed.
     #[test]
     fn a_stream_that_ends_early_is_told_why() {
         let slow = status(Code::DeadlineExceeded, Reason::TooSlow, "silent", &[]);

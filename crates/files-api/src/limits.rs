@@ -1,8 +1,7 @@
-//! How much is done at a time: for one user, and in all. What is beyond waits for its turn, as [`super::places`] says.
+//! Concurrency limits, per user and in total. Excess requests queue or are rejected; see [`super::semaphore`].
 //!
-//! Calls that end by themselves, streams, which last as long as their client likes, and uploads in pieces have places
-//! of their own, so that none of them keeps out the others. Of each kind a user gets fewer while few are left: those
-//! who hold on to their places always leave some for whoever comes next.
+//! Unary calls, streams and multipart uploads have separate permits, so that one kind cannot starve another. A user's
+//! limit shrinks as free permits run out, which leaves some for other users.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use tonic::{Request, Status};
 
 use super::places::{Bounds, Place, Places, Queue};
 
-/// Calls, but for streams. One holds up to 8 MiB of content, and as much of chunks in the engine.
+/// Unary calls. Each holds up to 8 MiB of content, and as much again in chunks in the engine.
 const CALLS: Bounds = Bounds {
     what: "calls",
     all: 64,
@@ -24,8 +23,8 @@ const CALLS: Bounds = Bounds {
     pause: Duration::from_millis(250),
     queue: Queue { length: 2048, bytes: 64 << 20 },
 };
-/// Streams in both directions, and other work that takes as long as one. One whose client is slow holds a few MiB. Nobody
-/// waits for a place: a stream may last for hours.
+/// Uploads, downloads and other long-running calls. A slow one holds a few MiB. There is no queue, because a stream may
+/// last for hours.
 const STREAMS: Bounds = Bounds {
     what: "streams",
     all: 256,
@@ -34,10 +33,10 @@ const STREAMS: Bounds = Bounds {
     pause: Duration::from_secs(1),
     queue: Queue::NONE,
 };
-/// Zip archives, in addition to their place as streams. One holds its central directory in memory.
+/// Zip archives, which also take a stream permit. Each holds its central directory in memory.
 const ARCHIVES: Bounds = Bounds { what: "archives", all: 8, one: 3, share: 1, ..STREAMS };
-/// Logins and registrations under way, by the network they come from, for whose they are is not known before. Each
-/// stretches a password: 64 MiB and half a second of a core.
+/// Logins and registrations, keyed by source network because the user is not yet known. Each stretches a password,
+/// which costs 64 MiB and 0.5 s of CPU.
 const LOGINS: Bounds = Bounds {
     what: "logins",
     all: 4,
@@ -46,7 +45,7 @@ const LOGINS: Bounds = Bounds {
     pause: Duration::from_secs(1),
     queue: Queue { length: 256, bytes: 1 << 20 },
 };
-/// Sessions that are being taken up from the cluster, by network as well.
+/// Sessions being loaded from the cluster, also keyed by source network.
 const TAKE_UPS: Bounds = Bounds {
     what: "session openings",
     all: 64,
@@ -56,11 +55,10 @@ const TAKE_UPS: Bounds = Bounds {
     queue: Queue { length: 2048, bytes: 64 << 20 },
 };
 
-/// The bounds of this gateway, but for uploads in pieces.
+/// The concurrency limits of this process, except those of multipart uploads.
 pub(crate) struct Limits {
-    /// Of calls that end by themselves.
+    /// Unary calls.
     pub(crate) calls: Arc<Places<PrincipalId>>,
-    /// Of streams.
     pub(crate) streams: Arc<Places<PrincipalId>>,
     pub(crate) archives: Arc<Places<PrincipalId>>,
     logins: Arc<Places<IpAddr>>,
@@ -78,7 +76,7 @@ impl Limits {
         }
     }
 
-    /// Shows in the metrics how much of each bound is used.
+    /// Registers the usage of each limit as a metric.
     pub(crate) fn show_in(&self, metrics: &Metrics) {
         let calls = Arc::clone(&self.calls);
         metrics.limit("calls", move || calls.usage());
@@ -94,13 +92,13 @@ impl Limits {
         }
     }
 
-    /// Leave for a login or a registration from this network, when it is its turn.
+    /// Waits for a permit to log in or register from this network.
     pub(crate) async fn login(&self, from: IpAddr) -> Result<Place<IpAddr>, Status> {
-        // Names and passwords are short.
+        // Names and passwords are too short to count against the queue's byte limit.
         self.logins.wait(from, 0).await
     }
 
-    /// Leave to take up a session from the cluster, for a call whose message has so many bytes.
+    /// Waits for a permit to load a session from the cluster. `bytes` is the size of the waiting request.
     pub(crate) async fn take_up<T>(
         &self,
         request: &Request<T>,
@@ -110,7 +108,7 @@ impl Limits {
     }
 }
 
-/// Where a call comes from. What comes from within the process is of one network.
+/// The caller's source network. All in-process calls share one.
 pub(crate) fn network<T>(request: &Request<T>) -> IpAddr {
     caller_of(request).map_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED), network_of)
 }
@@ -122,7 +120,7 @@ mod tests {
 
     use super::*;
 
-    /// How many users it takes to leave none for another, where each takes all it gets and keeps it.
+    /// The number of users needed to exhaust the permits, if each takes and holds as many as it can.
     fn users_to_fill(bounds: Bounds) -> usize {
         let places = Places::new(bounds);
         let mut held = Vec::new();
@@ -136,10 +134,9 @@ mod tests {
                 return user;
             }
         }
-        unreachable!("the places are not endless")
+        unreachable!("permits are finite")
     }
 
-    /// Goal: a few users who take all they can get, and keep it, leave room for others.
     #[test]
     fn it_takes_many_users_to_use_up_what_there_is() {
         assert!(users_to_fill(STREAMS) >= 30, "{}", users_to_fill(STREAMS));
@@ -161,7 +158,7 @@ mod tests {
         }
     }
 
-    /// Goal: people who log in together all get in, and nobody who knocks all the time keeps them out.
+    /// Concurrent logins all succeed, and a busy network does not starve another.
     #[tokio::test(start_paused = true)]
     async fn logins_wait_for_their_turn() {
         let places = Places::new(LOGINS);

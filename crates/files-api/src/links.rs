@@ -22,10 +22,10 @@ use crate::random::random_bytes;
 use crate::uploads::Owner;
 
 const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// Beyond either bound, a user's least recently used link gives way.
+/// Beyond either limit, the user's least recently used link is evicted.
 const LINKS_PER_USER: usize = 256;
 const PATH_BYTES_PER_USER: usize = 4 << 20;
-/// The same for all users; a link beyond them is rejected.
+/// Limits for all users together. Beyond them, new links are rejected.
 const LINKS_MAX: usize = 16 * 1024;
 const PATH_BYTES_MAX: usize = 32 << 20;
 
@@ -139,7 +139,7 @@ impl Links {
             count < count_max && bytes + link.path_bytes <= bytes_max
         };
         while !fits(usage(&links, Some(user)), LINKS_PER_USER, PATH_BYTES_PER_USER) {
-            // Running downloads go last.
+            // Evict running downloads last.
             let age = |link: &Link| {
                 let (transfer, used) = &*link.progress();
                 (transfer.state() == State::Running, *used)

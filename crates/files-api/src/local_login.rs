@@ -1,7 +1,7 @@
-//! The login of a console on the user's own machine. It is the command line's: the session file decides who is logged in.
+//! Authentication for the local console. It shares the command line's login: the session file decides who is logged in.
 //!
-//! A token is issued for a one-time code. It gives access to the login that existed then, or that was made with it, and to
-//! renewals of that login. After a logout it can only log in again.
+//! A one-time code is exchanged for a token. The token gives access to the login that existed at that time or was made
+//! with it, and to renewals of that login. After a logout it can only log in again.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use crate::answers::{refusal, unauthenticated};
 use crate::random::random_bytes;
 
 const CODE_LIFETIME: Duration = Duration::from_secs(120);
-/// Codes and tokens that are kept; the oldest gives way.
+/// Maximum number of codes, and of tokens. The oldest is evicted.
 const KEPT_MAX: usize = 64;
 
 pub(crate) struct LocalLogin {
@@ -111,7 +111,7 @@ impl LocalLogin {
         Ok((id, session))
     }
 
-    /// Reads the session file, and follows what it says.
+    /// Reloads the session file, and returns its login. Follows renewals, logouts and new logins.
     pub(crate) async fn current(&self, engine: &Engine) -> Option<(CertificateHash, Session)> {
         let mut current = self.current.lock().await;
         let load = || self.file.load().ok().filter(|it| it.cluster() == engine.pinned().cluster);
@@ -138,7 +138,7 @@ impl LocalLogin {
         current.as_ref().map(|it| (it.id, it.session.clone()))
     }
 
-    /// Makes a new login the machine's, and gives `token` access to it.
+    /// Saves a new login to the session file, and gives `token` access to it.
     pub(crate) async fn replace(
         &self,
         token: &BearerToken,
@@ -155,7 +155,7 @@ impl LocalLogin {
         Ok(new.session.clone())
     }
 
-    /// The session with this ID, unless the session file is being read just now.
+    /// The session with this ID. Does not wait: returns `None` while the session file is being read.
     pub(crate) fn find(&self, id: &CertificateHash) -> Option<Session> {
         let current = self.current.try_lock().ok()?;
         current.as_ref().filter(|it| it.id == *id).map(|it| it.session.clone())

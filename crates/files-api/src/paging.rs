@@ -1,4 +1,5 @@
-//! Pages of listings that are computed whole and ordered by path. A token is the last path of the previous page.
+//! Pagination of listings that are computed in full and ordered by path. A page token is the last path of the previous
+//! page.
 
 use coffer_client::ClientError;
 use coffer_model::name::RemotePath;

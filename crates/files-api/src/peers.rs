@@ -1,4 +1,4 @@
-//! Who is online, what people publish, and messages, for users in gateway custody.
+//! `PeersService` for users in gateway custody: online peers, publications and messages.
 
 use coffer_client::{
     ClientError, Inbox, Incoming, Message, Outgoing, PeerEvents, PublishOptions, Published, Silent,

@@ -1,5 +1,5 @@
-//! Access lists, for users in gateway custody. Like all of the files API this turns messages into calls of the engine and
-//! back; who may do what is for the cluster to say.
+//! `PermissionsService`: access lists, groups and key rotation. It only translates to engine calls; the cluster
+//! enforces access.
 
 use coffer_client::{
     AccessChange, AccessChanged, AccessGrant, ClientError, GroupChange, GroupItem, GroupMember,
@@ -76,7 +76,7 @@ fn members(members: Vec<GroupMember>) -> Vec<pb::GroupMember> {
     members.into_iter().map(member).collect()
 }
 
-/// The rules that make an access change invalid.
+/// The error message for an invalid access change.
 const fn access_rule(change: &AccessChange) -> &'static str {
     match change {
         AccessChange::Give { .. } | AccessChange::Update { .. } => {
@@ -99,7 +99,7 @@ fn require_verified(session: &Session) -> Result<(), Status> {
 }
 
 impl Files {
-    /// Who has access to a path.
+    /// The access list that applies to a path.
     async fn access_to<M>(
         &self,
         call: &Call<M>,
@@ -150,7 +150,7 @@ impl Files {
         change: &GroupChange,
     ) -> Result<(Vec<pb::GroupMember>, Vec<pb::SharedItem>), Status> {
         let group = user_name(group)?;
-        // An unknown group has its own reason.
+        // Look the group up first, so that an unknown group gets its own reason code.
         self.members_of(call, &group).await?;
         let session = call.session.tolerant();
         let changed = session.change_group(&group, change).await;
@@ -172,7 +172,7 @@ impl Files {
         Ok(members(found.map_err(|error| self.refused(&call.hash, &error))?))
     }
 
-    /// Changes an access list, and says who has access then.
+    /// Changes an access list, and returns the resulting grants.
     async fn change_access<M>(
         &self,
         call: &Call<M>,
@@ -233,7 +233,7 @@ impl PermissionsService for Files {
         })?;
         let accepted = call.session.accept_key(&user, Some(&PublicKey::from_bytes(key))).await;
         accepted.map_err(|error| match error {
-            // A typing error is no evidence against the cluster.
+            // A mistyped fingerprint is not a verification failure, so do not report it.
             ClientError::KeyChanged { .. } => {
                 let text =
                     "the fingerprint is not that of the user's current key; nothing was changed";

@@ -15,7 +15,7 @@ use tonic::{Request, Status};
 use crate::answers::{access_effects, exact, file, invalid, moment_of, refusal, remote_path};
 use crate::{Call, Files};
 
-/// The session through which `path` is written: with a base, one in which the base's path means that very directory.
+/// The session for writing `path`. With a base, the base's path resolves to that directory's ID, even if it has moved.
 pub(crate) fn based(
     session: Session,
     base: Option<&pb::BaseDirectory>,

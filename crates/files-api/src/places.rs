@@ -1,8 +1,8 @@
-//! Places for what is done at a time, and the queue before them. How many there are stands beside what they are for.
+//! A fair semaphore with per-key limits and a bounded queue. Each user of it defines its own [`Bounds`].
 //!
-//! Who finds none waits for a turn: the one who has the fewest gets the next place, and of those the one who came first.
-//! So somebody with hundreds of calls waits behind own ones, and nobody else does. The queue is bounded, in length, in
-//! bytes and in time; what does not fit into it is refused at once, with a hint when to come back.
+//! A free permit goes to the waiter whose key holds the fewest, and among those to the earliest. A caller with hundreds
+//! of requests therefore delays only itself. The queue is bounded in length, bytes and time; overflow is rejected
+//! immediately, with a retry hint.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
@@ -16,27 +16,26 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 use tonic::{Code, Status};
 
-/// How long somebody waits for a place: less than most programs allow for a call, so that they hear why.
+/// Maximum wait for a permit. Shorter than common client deadlines, so that clients receive the reason.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30);
 
-/// How many places of one kind there are.
+/// The limits of one semaphore.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Bounds {
-    /// What they are for, in the words of a refusal.
+    /// The resource's name in error messages.
     pub(crate) what: &'static str,
-    /// In all.
+    /// Total number of permits.
     pub(crate) all: usize,
-    /// The most one may have.
+    /// Maximum permits per key.
     pub(crate) one: usize,
-    /// Nobody gets one more who has this part of those that are free: a half, a quarter. With 0 somebody may have them all.
+    /// A key that holds `free / share` permits or more gets no more, unless it holds none. 0 disables this rule.
     pub(crate) share: usize,
-    /// What a caller is told to wait.
+    /// Retry hint in rejections.
     pub(crate) pause: Duration,
-    /// Who may wait for a place.
     pub(crate) queue: Queue,
 }
 
-/// How many may wait, and how many bytes their messages may have. One may take half of each.
+/// Limits on the number of waiters and the total size of their requests. One key may use half of each.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Queue {
     pub(crate) length: usize,
@@ -44,19 +43,19 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    /// Nobody waits.
+    /// No queue: reject immediately.
     pub(crate) const NONE: Self = Self { length: 0, bytes: 0 };
 }
 
 impl Bounds {
-    /// Whether who has `own` places gets another, where `free` are left.
+    /// Whether a key that holds `own` permits may take another, with `free` left.
     fn allow(&self, own: usize, free: usize) -> bool {
         let part = free.checked_div(self.share).unwrap_or(self.one);
         free > 0 && own < part.clamp(1, self.one)
     }
 }
 
-/// Places of one kind, and who has how many.
+/// A semaphore that shares its permits fairly among keys.
 pub(crate) struct Places<K: Copy + Eq + Hash> {
     bounds: Bounds,
     taken: Mutex<Taken<K>>,
@@ -74,7 +73,7 @@ struct Waiting<K: Copy + Eq + Hash> {
     turn: oneshot::Sender<Place<K>>,
 }
 
-/// A place; given back when it is dropped, or earlier.
+/// Released on drop, or earlier by [`Self::release`].
 pub(crate) struct Place<K: Copy + Eq + Hash> {
     places: Arc<Places<K>>,
     by: K,
@@ -101,7 +100,7 @@ impl<K: Copy + Eq + Hash> Taken<K> {
         }
     }
 
-    /// Forgets those who have stopped waiting.
+    /// Removes waiters that have been cancelled.
     fn forget_gone(&mut self) {
         self.waiting.retain(|waiting| !waiting.turn.is_closed());
     }
@@ -113,7 +112,7 @@ impl<K: Copy + Eq + Hash> Places<K> {
         Arc::new(Self { bounds, taken: Mutex::new(taken) })
     }
 
-    /// A place, unless there are none left for this one.
+    /// Takes a permit without waiting.
     pub(crate) fn enter(self: &Arc<Self>, by: K) -> Result<Place<K>, Status> {
         let mut taken = self.taken();
         if !self.has_room(&taken, by) {
@@ -124,12 +123,12 @@ impl<K: Copy + Eq + Hash> Places<K> {
         Ok(self.place(by))
     }
 
-    /// A place, as soon as it is this one's turn. The message that waits with it has so many bytes.
+    /// Waits for a permit. `bytes` is the size of the queued request.
     pub(crate) async fn wait(self: &Arc<Self>, by: K, bytes: usize) -> Result<Place<K>, Status> {
         let turn = {
             let mut taken = self.taken();
             taken.forget_gone();
-            // Nobody overtakes own calls that came before.
+            // Requests of one key are served in FIFO order.
             let is_first = taken.waiting.iter().all(|waiting| waiting.by != by);
             if is_first && self.has_room(&taken, by) {
                 taken.add(by);
@@ -148,17 +147,17 @@ impl<K: Copy + Eq + Hash> Places<K> {
         }
     }
 
-    /// How many places are taken, of how many.
+    /// Permits in use, and the limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
         (self.taken().all, self.bounds.all)
     }
 
-    /// How many the busiest one has, of how many.
+    /// Permits held by the busiest key, and the per-key limit.
     pub(crate) fn usage_of_one(&self) -> (usize, usize) {
         (self.taken().by.values().copied().max().unwrap_or(0), self.bounds.one)
     }
 
-    /// How many wait, of how many.
+    /// Queue length, and its limit.
     pub(crate) fn queue_usage(&self) -> (usize, usize) {
         let mut taken = self.taken();
         taken.forget_gone();
@@ -180,8 +179,8 @@ impl<K: Copy + Eq + Hash> Places<K> {
             && fits(&mut taken.waiting.iter().filter(|waiting| waiting.by == by), 2)
     }
 
-    /// Counts places that are free for those whose turn it is. They are told of it without the lock: who has gone
-    /// meanwhile gives the place back at once.
+    /// Assigns free permits to waiters. The caller must send them after unlocking, because a permit for a cancelled
+    /// waiter is dropped, which takes the lock.
     fn next_turns(
         self: &Arc<Self>,
         taken: &mut Taken<K>,
@@ -191,7 +190,7 @@ impl<K: Copy + Eq + Hash> Places<K> {
         loop {
             let turns = taken.waiting.iter().enumerate();
             let turns = turns.filter(|(_, waiting)| self.has_room(taken, waiting.by));
-            // Of several with as few places this is the first.
+            // On a tie, `min_by_key` returns the earliest waiter.
             let next = turns.min_by_key(|(_, waiting)| taken.of(waiting.by)).map(|(at, _)| at);
             let Some(waiting) = next.and_then(|at| taken.waiting.remove(at)) else {
                 return next_turns;
@@ -214,13 +213,13 @@ impl<K: Copy + Eq + Hash> Places<K> {
     }
 
     fn taken(&self) -> MutexGuard<'_, Taken<K>> {
-        // Nothing panics while it holds the lock.
+        // No code panics while holding the lock.
         self.taken.lock()
     }
 }
 
 impl<K: Copy + Eq + Hash> Place<K> {
-    /// Gives it back now.
+    /// Releases the permit early. Idempotent.
     pub(crate) fn give_back(&self) {
         if !self.is_held.swap(false, Ordering::Relaxed) {
             return;
@@ -231,12 +230,11 @@ impl<K: Copy + Eq + Hash> Place<K> {
             self.places.next_turns(&mut taken)
         };
         for (turn, place) in next_turns {
-            // A place that nobody takes any more is dropped, and so given back.
+            // If the waiter is gone, the permit is dropped and thus released.
             let _ = turn.send(place);
         }
     }
 
-    /// Whether it was not given back yet.
     pub(crate) fn is_held(&self) -> bool {
         self.is_held.load(Ordering::Relaxed)
     }
@@ -275,7 +273,6 @@ mod tests {
             && reason_of(&refused).unwrap().code == Reason::Overloaded
     }
 
-    /// Goal: whoever sends many calls at once has all of them served, a few at a time.
     #[tokio::test(start_paused = true)]
     async fn two_hundred_calls_at_once_all_have_their_turn() {
         let places = Places::new(BOUNDS);
@@ -292,7 +289,6 @@ mod tests {
         assert!(taken.all == 0 && taken.by.is_empty() && taken.waiting.is_empty());
     }
 
-    /// Goal: nobody waits behind the many calls of somebody else.
     #[tokio::test(start_paused = true)]
     async fn a_queue_of_one_user_holds_up_no_other() {
         let places = Places::new(BOUNDS);
@@ -301,7 +297,7 @@ mod tests {
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
         let first_of_bob = places.wait("bob", 0).now_or_never().unwrap().unwrap();
 
-        // Where all places are taken, the next one is for who has the fewest.
+        // When no permit is free, the next one goes to the key that holds the fewest.
         let mut others = Vec::new();
         for user in ["carol", "dave", "erin"] {
             others.push(places.wait(user, 0).now_or_never().unwrap().unwrap());
@@ -318,13 +314,13 @@ mod tests {
         let places = Places::new(BOUNDS);
         let held: Vec<_> = (0..4).map(|_| places.enter("alice").unwrap()).collect();
         assert!(is_refused(places.enter("alice")));
-        assert!(is_refused(places.wait("alice", 501).now_or_never().unwrap()), "bytes of one");
+        assert!(is_refused(places.wait("alice", 501).now_or_never().unwrap()), "per-key byte limit");
 
         let mut waiting: Vec<_> = (0..200).map(|_| Box::pin(places.wait("alice", 0))).collect();
         assert!(waiting.iter_mut().all(|call| call.now_or_never().is_none()));
-        assert!(is_refused(places.wait("alice", 0).now_or_never().unwrap()), "length of one");
+        assert!(is_refused(places.wait("alice", 0).now_or_never().unwrap()), "per-key length limit");
         assert_eq!(places.queue_usage(), (200, 400));
-        // Who gives up leaves the queue.
+        // Cancelled waiters leave the queue.
         waiting.truncate(1);
         assert_eq!(places.queue_usage(), (1, 400));
 

@@ -14,7 +14,7 @@ use crate::answers::{invalid, remote_path, timestamp_ms, user_name};
 use crate::limits::network;
 use crate::{Call, Files};
 
-/// How long one call measures history.
+/// Time budget of one history size query.
 const MEASURE_FOR: Duration = Duration::from_secs(10);
 const PATH_RULE: &str = "`path` must be a home or a path inside one";
 

@@ -1,11 +1,10 @@
-//! Sessions that are open at this gateway, found by their bearer tokens. What is not open is taken up
-//! from what the cluster keeps of it, so any gateway serves any session and a restart ends none.
+//! The gateway's session cache, keyed by bearer token. On a miss, the session is loaded from the cluster, so any
+//! gateway can serve any session and a restart ends none.
 //!
-//! Open sessions are keys in memory. They are bounded in number, and dropped, which wipes their keys,
-//! at logout, when the cluster says that they are over, when nobody has used them for a while, and
-//! when they end.
+//! A cached session holds keys in memory. The cache is bounded, and an entry is dropped, which wipes its keys, on
+//! logout, revocation, idle timeout or expiry.
 //!
-//! On the user's own machine, [`LocalLogin`] takes their place.
+//! On the user's own machine, [`LocalLogin`] replaces the cache.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -25,25 +24,23 @@ use super::answers::{refusal, unauthenticated};
 use super::limits::Limits;
 use super::local_login::LocalLogin;
 
-/// How long a session stays open without a call.
+/// Idle timeout of a cached session.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(15 * 60);
-/// How long a session stays open at all; the cluster ends it no later.
+/// Maximum lifetime of a cached session; the cluster expires it no later.
 const OPEN_MAX: Duration = Duration::from_millis(SESSION_MS_MAX);
-/// Sessions open at a time. The one that was not used for longest makes room, and is taken up again
-/// with its next call.
+/// Cache capacity. The least recently used session is evicted, and reloaded on its next call.
 const SESSIONS_MAX: usize = 1024;
 
-/// The sessions of this gateway.
 pub(crate) struct Sessions {
     engine: Engine,
     open: Mutex<HashMap<CertificateHash, Open>>,
     local: Option<LocalLogin>,
 }
 
-/// Where a login is made.
+/// Where a login takes place: on a gateway or in the local console.
 pub(crate) enum Host<'a> {
     Gateway,
-    /// With the console token that gets access to it.
+    /// Carries the console token that gets access to the login.
     Local(&'a LocalLogin, BearerToken),
 }
 
@@ -53,7 +50,7 @@ struct Open {
     times: Times,
 }
 
-/// When a session was opened here, and last used.
+/// When a session was cached, and when it was last used.
 #[derive(Clone, Copy)]
 struct Times {
     opened: Instant,
@@ -137,21 +134,22 @@ impl Sessions {
         }
         let options = AccountOptions { invite, ..AccountOptions::standard() };
         let registered = self.engine.register(name, password, &options).await?;
-        // The recovery code exists only here, so a failed login must not fail the call.
+        // The recovery code is not stored anywhere, so a failed login must not fail the call.
         Ok((registered, self.login(host, name, password).await.ok()))
     }
 
-    /// How many sessions are open here, of how many.
+    /// Cached sessions, and the limit.
     pub(crate) fn usage(&self) -> (usize, usize) {
         (self.open.lock().len(), SESSIONS_MAX)
     }
 
-    /// What is served to who has no session yet.
+    /// The engine, for calls without a session.
     pub(crate) fn engine(&self) -> &Engine {
         &self.engine
     }
 
-    /// The session of a call's token, where the call's message has so many bytes. The audit log says whose it is.
+    /// Resolves a request's token to its session, and attributes the call in the audit log. `bytes` is the size of the
+    /// request.
     pub(crate) async fn of<T>(
         &self,
         request: &Request<T>,
@@ -167,7 +165,7 @@ impl Sessions {
             Some(session) => session,
             None => {
                 let _room = limits.take_up(request, bytes).await?;
-                // Another call of the same session may have been faster.
+                // A concurrent call may have loaded the session meanwhile.
                 match self.open_session(&token)? {
                     Some(session) => session,
                     None => {
@@ -212,7 +210,7 @@ impl Sessions {
         open.insert(token.session(), kept);
     }
 
-    /// A session that a call was already admitted with.
+    /// Looks up the session of a call that was already admitted.
     pub(crate) fn find(&self, hash: &CertificateHash) -> Option<Session> {
         match &self.local {
             Some(local) => local.find(hash),
@@ -220,7 +218,7 @@ impl Sessions {
         }
     }
 
-    /// The session of a download link, which counts as used.
+    /// Looks up the session of a download link, and resets its idle timer.
     pub(crate) async fn touch(&self, hash: &CertificateHash) -> Option<Session> {
         if let Some(local) = &self.local {
             return local.current(&self.engine).await.filter(|(id, _)| id == hash).map(|it| it.1);
@@ -231,12 +229,12 @@ impl Sessions {
         Some(found.session.clone())
     }
 
-    /// Forgets a session and its keys.
+    /// Evicts a session, which wipes its keys.
     pub(crate) fn forget(&self, hash: &CertificateHash) {
         self.open.lock().remove(hash);
     }
 
-    /// Forgets the sessions nobody has used for a while, and those that have ended.
+    /// Evicts idle and expired sessions.
     pub(crate) fn sweep(&self, now: Instant) {
         self.open.lock().retain(|_, open| !open.times.is_stale(now));
     }

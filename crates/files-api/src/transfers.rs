@@ -26,7 +26,7 @@ const PATHS_MAX: usize = 10_000;
 /// The bytes of a download. An error means that they are incomplete.
 pub type Content = BoxStream<'static, Result<Bytes, Status>>;
 
-/// A download link that is being used.
+/// A resolved download link.
 pub struct Download {
     /// The file name to save under.
     pub name: String,
@@ -139,7 +139,7 @@ impl Files {
             None => session.open(path, None).await,
         };
         let reader = reader.map_err(refused)?.with_read_ahead(READ_AHEAD_BYTES);
-        // An etag never comes back, so the file had it when it was opened.
+        // Etags are never reused, so a match now means that the file was unchanged when opened.
         if link.revision.is_none() && session.stat(path).await.map_err(refused)?.etag != stat.etag {
             return Err(refused(ClientError::Conflict { what: String::new() }));
         }

@@ -1,12 +1,11 @@
-//! Uploads that come in pieces, each a call of its own. A piece goes straight to the engine, which seals
-//! and stores it; nothing of it is kept here, and nothing is written to a disk of this machine. The
-//! file is there when the upload is finished, and not before.
+//! Multipart uploads, with one call per part. Each part goes straight to the engine, which encrypts and stores it;
+//! nothing is kept here or written to local disk. The file appears only when the upload is finished.
 //!
-//! An upload belongs to the session that began it. It is a task of the engine in this process, so it
-//! ends with the process: whoever uploads begins anew then.
+//! An upload belongs to the session that started it. It runs as a task in this process, so the client must start again
+//! after a restart.
 //!
-//! One that has ended takes no place from others. What became of it is remembered for a while, in a bound of
-//! its own, for the answer may get lost.
+//! A finished upload holds no permit. Its result is kept for a while, under a separate limit, in case the response is
+//! lost.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,38 +30,37 @@ use super::digest::PassingDigest;
 use super::places::{Bounds, Place, Places, Queue};
 use super::random::random_bytes;
 
-/// How long an upload stays without a piece.
+/// Idle timeout of an upload.
 pub(crate) const IDLE_MAX: Duration = Duration::from_secs(10 * 60);
-/// Uploads of one user that are under way.
+/// Limits on uploads in flight, per user.
 const OF_USER: Bounds = Bounds {
     what: "uploads",
     all: 256,
     one: 32,
     share: 4,
     pause: Duration::from_secs(5),
-    // One may take as long as its client likes, so nobody waits for its end.
+    // No queue, because an upload can last indefinitely.
     queue: Queue::NONE,
 };
-/// Those of one session.
+/// Limits on uploads in flight, per session.
 const OF_SESSION: Bounds = Bounds { one: 8, share: 1, ..OF_USER };
-/// Uploads that have ended and are remembered; each takes some hundred bytes.
+/// Maximum number of finished uploads whose result is kept, at a few hundred bytes each.
 const ENDED_MAX: usize = 16 * 1024;
 
-/// The uploads of this gateway.
 pub(crate) struct Uploads {
     known: Mutex<HashMap<String, Upload>>,
     of_users: Arc<Places<PrincipalId>>,
     of_sessions: Arc<Places<CertificateHash>>,
 }
 
-/// Whose an upload is.
+/// The session and user that own an upload.
 #[derive(Clone, Copy)]
 pub(crate) struct Owner {
     pub(crate) session: CertificateHash,
     pub(crate) user: PrincipalId,
 }
 
-/// What an upload takes from others while it is under way.
+/// The permits that an upload holds while in flight.
 struct Seat {
     of_user: Place<PrincipalId>,
     of_session: Place<CertificateHash>,
@@ -82,34 +80,33 @@ struct Upload {
     bytes: u64,
     used: Instant,
     seat: Arc<Seat>,
-    /// One call at a time.
+    /// The lock serialises the calls for one upload.
     state: Arc<tokio::sync::Mutex<State>>,
 }
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        // Its task may take a moment to notice.
+        // Release now, because the task may take a moment to stop.
         self.seat.give_back();
     }
 }
 
 enum State {
-    /// Pieces may come.
+    /// Accepting parts.
     Open {
         next_offset: u64,
         pieces: mpsc::Sender<Piece>,
         put: JoinHandle<Put>,
         digest: PassingDigest,
     },
-    /// The file is there. Kept for a while, for the answer may get lost.
+    /// Committed. Kept for a while, in case the response is lost.
     Finished(Report, Bytes),
-    /// It came to nothing.
     Failed(ClientError),
 }
 
 type Put = Result<Report, ClientError>;
 
-/// What the task is told. That there is nobody left to tell it anything is not the end of the file.
+/// A message to the upload task. A channel that closes without `End` means an abort.
 enum Piece {
     Bytes(Bytes),
     End,
@@ -121,13 +118,13 @@ impl Uploads {
         Self { known: Mutex::default(), of_users, of_sessions }
     }
 
-    /// Shows in the metrics how many uploads are under way.
+    /// Registers the number of uploads in flight as a metric.
     pub(crate) fn show_in(&self, metrics: &Metrics) {
         let uploads = Arc::clone(&self.of_users);
         metrics.limit("uploads", move || uploads.usage());
     }
 
-    /// Begins an upload, whose pieces `put` makes a file of; gives its id.
+    /// Starts an upload and returns its ID. `put` stores the stream of parts as a file.
     pub(crate) fn start<F>(
         &self,
         owner: Owner,
@@ -139,7 +136,7 @@ impl Uploads {
     {
         let of_session = self.of_sessions.enter(owner.session)?;
         let seat = Arc::new(Seat { of_user: self.of_users.enter(owner.user)?, of_session });
-        // It is no secret: an upload answers to its session only.
+        // The ID is not a secret: only the owning session can use it.
         let id = hex::encode(random_bytes::<16>()?);
         let (pieces, coming) = mpsc::channel(1);
         let digest = PassingDigest::default();
@@ -164,7 +161,7 @@ impl Uploads {
         Ok(id)
     }
 
-    /// Adds a piece; gives where the next one begins.
+    /// Appends a part and returns the next offset. A repeated part is ignored.
     pub(crate) async fn write(
         &self,
         hash: &CertificateHash,
@@ -188,7 +185,7 @@ impl Uploads {
         if bytes.is_empty() {
             return Ok(*next_offset);
         }
-        // Room first: a call that is given up while it waits has then taken nothing.
+        // Reserve capacity first, so that a call cancelled while waiting has no effect.
         if let Ok(room) = pieces.reserve().await {
             *next_offset += u64::try_from(bytes.len()).unwrap_or(u64::MAX);
             room.send(Piece::Bytes(bytes));
@@ -203,7 +200,7 @@ impl Uploads {
         Err(refused)
     }
 
-    /// Ends an upload: the version exists from now on. Gives also the SHA-256 of its content.
+    /// Commits an upload. Also returns the SHA-256 of its content.
     pub(crate) async fn finish(
         &self,
         hash: &CertificateHash,
@@ -224,7 +221,7 @@ impl Uploads {
                 (pieces, put, digest)
             }
         };
-        // Where the task has ended already, its result says why.
+        // If the task has already ended, its result has the error.
         let _ = pieces.send(Piece::End).await;
         match put.await {
             Ok(Ok(report)) => {
@@ -241,7 +238,6 @@ impl Uploads {
         }
     }
 
-    /// Gives an upload up.
     pub(crate) fn abort(&self, hash: &CertificateHash, id: &str) -> Result<(), Status> {
         self.find(hash, id)?;
         self.lock().remove(id);
@@ -264,17 +260,17 @@ impl Uploads {
         open.map(transfer).collect()
     }
 
-    /// Gives up all uploads of some sessions.
+    /// Aborts all uploads of the matching sessions.
     pub(crate) fn abort_of(&self, is_over: impl Fn(&CertificateHash) -> bool) {
         self.lock().retain(|_, upload| !is_over(&upload.owner.session));
     }
 
-    /// Gives up what nobody has added to for a while.
+    /// Removes idle uploads.
     pub(crate) fn sweep(&self, now: Instant) {
         self.lock().retain(|_, upload| now.duration_since(upload.used) < IDLE_MAX);
     }
 
-    /// An upload of this session. One of another session is as unknown as one that never was.
+    /// Looks up an upload. Another session's upload is reported as unknown.
     fn find(
         &self,
         hash: &CertificateHash,
@@ -291,12 +287,12 @@ impl Uploads {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Upload>> {
-        // Each step on the map is complete or not begun.
+        // Every update of the map is atomic, so poisoning is harmless.
         self.known.lock()
     }
 }
 
-/// Of the uploads that have ended, the one that is forgotten first: the oldest of the user who has most of them.
+/// The finished upload to evict: the oldest of the user who has the most.
 fn least_needed(uploads: &HashMap<String, Upload>) -> Option<String> {
     let ended = || uploads.iter().filter(|(_, upload)| !upload.seat.of_user.is_held());
     let mut counts: HashMap<PrincipalId, usize> = HashMap::new();
@@ -314,7 +310,7 @@ fn pieces_until_end(coming: mpsc::Receiver<Piece>) -> PieceStream {
         match coming.recv().await {
             Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(coming))),
             Some(Piece::End) => None,
-            // The upload was given up: without this the file would end here.
+            // Aborted: fail the put, or it would commit a truncated file.
             None => Some((Err(ClientError::Stopped), None)),
         }
     })
@@ -353,7 +349,7 @@ mod tests {
         }
     }
 
-    /// Counts the bytes, as an engine would that stores them.
+    /// A fake put that only counts the bytes.
     async fn count(mut pieces: PieceStream) -> Put {
         let mut length = 0;
         while let Some(piece) = pieces.next().await {
@@ -366,7 +362,7 @@ mod tests {
         Err(ClientError::QuotaExceeded { owner: None })
     }
 
-    /// Goal: uploads that have ended, well or not, take no place from new ones, and are still answered.
+    /// Finished and failed uploads hold no permit, and a repeated finish returns the same result.
     #[tokio::test]
     async fn what_has_ended_takes_no_place() {
         let uploads = Uploads::new();
@@ -384,15 +380,14 @@ mod tests {
         }
         for (id, fails) in &ended {
             let again = uploads.finish(&alice.session, id, None).await;
-            assert_eq!(again.is_err(), *fails, "a repeat is answered as the first time");
+            assert_eq!(again.is_err(), *fails, "a retry returns the original result");
         }
         uploads.sweep(Instant::now() + IDLE_MAX);
         let refused = uploads.finish(&alice.session, &ended[0].0, None).await.unwrap_err();
         assert_eq!(reason_of(&refused).unwrap().code, "UPLOAD_UNKNOWN");
     }
 
-    /// Goal: uploads that are under way are bounded, for a session and for a user who has many; and one that is
-    /// given up makes room at once.
+    /// The limits apply per session and per user, and an abort frees a permit immediately.
     #[tokio::test]
     async fn what_is_under_way_is_bounded() {
         let uploads = Uploads::new();
@@ -414,8 +409,7 @@ mod tests {
         uploads.start(next, String::new(), count).unwrap();
     }
 
-    /// Goal: what is remembered of uploads that have ended is bounded, and who makes many does not push out what others
-    /// may still ask for.
+    /// One user's many finished uploads do not evict another user's result.
     #[tokio::test]
     async fn what_is_remembered_is_bounded() {
         let uploads = Uploads::new();
