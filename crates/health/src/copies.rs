@@ -1,4 +1,4 @@
-//! Copies that are missing: whether nodes can get them, and how fast they do.
+//! Missing replicas: whether they can be repaired, and the repair rate.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use coffer_proto::v1::{GetStatusResponse, NodeStatus};
 
 use super::Finding;
 
-/// How often nodes report to the leader, where their configuration does not say otherwise.
+/// The default heartbeat interval of storage nodes.
 const REPORTED_EVERY_MS: u64 = 3000;
-/// A node that has got something has reported it within this time.
+/// A node reports any progress within this time.
 const REPORTED_WITHIN_MS: u64 = 4000;
 
-/// Which copies are not there.
+/// Findings for missing and lost replicas.
 pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     let fix = match source(status) {
         Source::Others => "repair is automatic; follow it with `coffer repair status`",
@@ -25,7 +25,7 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
         }
     };
     let mut found = Vec::new();
-    // Where there are more nodes than copies, each knows of those that it should hold itself.
+    // With more nodes than replicas, each node counts only its own chunks, so the maximum is a lower bound.
     if let Some(lost) = status.nodes.iter().map(|node| node.lost_chunks).max().filter(|it| *it > 0)
     {
         let more = if status.nodes.len() > usize::from(REPLICAS) { " or more" } else { "" };
@@ -46,18 +46,18 @@ pub fn copies(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// Where missing chunks can come from.
+/// Where missing replicas can be repaired from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Source {
-    /// From another node that is there.
+    /// Another reachable node.
     Others,
-    /// Perhaps only from a node that does not report.
+    /// Possibly only an unreachable node.
     Silent,
-    /// Perhaps from nowhere: all nodes are there, and as many lack chunks as hold each.
+    /// Possibly nowhere: all nodes are reachable, and as many lack chunks as there are replicas.
     Doubtful,
 }
 
-/// A chunk that is missing on fewer nodes than hold each is on another one.
+/// A source must exist if fewer nodes are incomplete or unreachable than there are replicas.
 fn source(status: &GetStatusResponse) -> Source {
     let holders = || status.nodes.iter().filter(|node| node.in_layout);
     let copies = usize::from(REPLICAS).min(holders().count().max(1));
@@ -71,22 +71,20 @@ fn source(status: &GetStatusResponse) -> Source {
     }
 }
 
-/// How fast a node gets what it lacks, from two looks at it.
+/// A node's repair rate, estimated from two status samples.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Pace {
-    /// The rate.
     pub chunks_per_second: u64,
-    /// The time left at that rate.
     pub seconds_left: u64,
 }
 
-/// How many chunks came between two looks.
+/// Chunks repaired between two samples.
 fn fetched(before: &NodeStatus, now: &NodeStatus) -> u64 {
     let fetched = now.fetched_chunks.saturating_sub(before.fetched_chunks);
     fetched.max(before.missing_chunks.saturating_sub(now.missing_chunks))
 }
 
-/// The pace between two looks; none when nothing moves or nothing is missing.
+/// The repair rate between two samples; `None` if there was no progress or nothing is missing.
 fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Pace> {
     let done = fetched(before, now);
     if done == 0 || now.missing_chunks == 0 || elapsed_ms == 0 {
@@ -97,11 +95,11 @@ fn pace(before: &NodeStatus, now: &NodeStatus, elapsed_ms: u64) -> Option<Pace> 
     Some(Pace { chunks_per_second, seconds_left: left_ms.div_ceil(1000) })
 }
 
-/// What is known of the pace of all nodes, look by look. Nodes tell the leader only now and then what they have got, so
-/// two looks in a row may see the same while everything moves.
+/// Estimates each node's repair rate from successive status samples. Nodes report only periodically, so consecutive
+/// samples may be equal even during a repair.
 pub struct Progress {
     first: Vec<NodeStatus>,
-    /// As of the first look that saw a node move.
+    /// Each node's rate, from the first sample that showed progress.
     paces: BTreeMap<String, Pace>,
 }
 
@@ -111,7 +109,7 @@ impl Progress {
         Self { first: first.nodes.clone(), paces: BTreeMap::new() }
     }
 
-    /// Whether another look, `elapsed_ms` after the first, can tell more than this latest one.
+    /// Whether another sample could add information, `elapsed_ms` after the first.
     pub fn is_worth_a_look(&self, latest: &GetStatusResponse, elapsed_ms: u64) -> bool {
         let is_open = |node: &NodeStatus| {
             node.missing_chunks > 0 && node.reachable && !self.paces.contains_key(&node.id)
@@ -119,13 +117,13 @@ impl Progress {
         elapsed_ms < REPORTED_WITHIN_MS && latest.nodes.iter().any(is_open)
     }
 
-    /// Takes in what was seen `elapsed_ms` after the first look.
+    /// Records a sample taken `elapsed_ms` after the first.
     pub fn see(&mut self, now: &GetStatusResponse, elapsed_ms: u64) {
         for node in &now.nodes {
             let Some(before) = self.first.iter().find(|before| before.id == node.id) else {
                 continue;
             };
-            // What a report adds was got since the report before it.
+            // A report covers the progress of a whole reporting interval.
             let pace = pace(before, node, elapsed_ms.max(REPORTED_EVERY_MS));
             if let (Some(pace), false) = (pace, self.paces.contains_key(&node.id)) {
                 self.paces.insert(node.id.clone(), pace);
@@ -133,7 +131,7 @@ impl Progress {
         }
     }
 
-    /// The pace of a node; none if nothing moved there.
+    /// A node's repair rate; `None` if it has made no progress.
     pub fn pace(&self, node: &NodeStatus) -> Option<Pace> {
         self.paces.get(&node.id).copied()
     }

@@ -1,7 +1,7 @@
-//! What a cluster's status means: what is wrong, what soon will be, and what is in progress. Values to values;
-//! `coffer status`, `coffer doctor` and `GetHealth` show it.
+//! Pure functions that interpret a cluster's status as problems, warnings and progress, for `coffer status`, `coffer
+//! doctor` and `GetHealth`.
 //!
-//! A server that does not fill in a field leaves it zero. Zero is then taken for "not told", never for a fault.
+//! A server leaves the fields that it does not report at zero, so zero always means "unknown", never a fault.
 
 use coffer_proto::v1::{
     GetHealthResponse, GetStatusResponse, HealthIssue, MemberStatus, NodeStatus,
@@ -19,51 +19,46 @@ pub use processes::{
 };
 pub use space::{Space, capacities, how_to_free_space, space_of_all, space_of_node, volumes};
 
-/// A member that lacks more log entries than this does not keep up.
+/// Replication lag, in log entries, above which a member is reported.
 const BEHIND_MAX: u64 = 10_000;
 /// Nodes that must hold a chunk before a write is acknowledged.
 const WRITE_QUORUM: usize = 2;
-/// So many names are listed in one sentence; of more, the number is told.
+/// Maximum names listed in a finding; the rest are counted.
 const NAMES_MAX: usize = 4;
 
-/// How soon something is to be done.
+/// The severity of a finding.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// All works, and will not if nobody does anything.
+    /// Everything works, but will fail without intervention.
     Warning,
-    /// Something does not work, or is about to stop.
+    /// Something has failed or is about to.
     Problem,
 }
 
-/// Something a person has to know, and what to do about it.
+/// A problem or warning, with its remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// How urgent it is.
     pub level: Level,
-    /// The description.
     pub what: String,
-    /// The remedy.
     pub fix: String,
 }
 
 impl Finding {
-    /// A finding of the level [`Level::Problem`].
     pub fn problem(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { level: Level::Problem, what: what.into(), fix: fix.into() }
     }
 
-    /// A finding of the level [`Level::Warning`].
     pub fn warning(what: impl Into<String>, fix: impl Into<String>) -> Self {
         Self { level: Level::Warning, ..Self::problem(what, fix) }
     }
 }
 
-/// How many findings are of this level.
+/// Counts the findings of one level.
 pub fn count(findings: &[Finding], level: Level) -> usize {
     findings.iter().filter(|finding| finding.level == level).count()
 }
 
-/// What is wrong with the metadata members.
+/// Findings about the metadata members.
 pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
     if let Some(restored) = &status.restored_member {
         return vec![Finding::problem(
@@ -114,10 +109,10 @@ pub fn members(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// A small state is compared within seconds of a snapshot.
+/// How long a member may stay unchecked before a warning. A small state is compared within seconds of a snapshot.
 const UNCHECKED_SECONDS_MAX: u64 = 60;
 
-/// Which members do not keep up.
+/// Findings for members with a high replication lag.
 pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
     let slow = status.members.iter().filter(|it| it.reachable && it.behind > BEHIND_MAX);
     let told = slow.map(|it| {
@@ -130,7 +125,7 @@ pub fn lag(status: &GetStatusResponse) -> Vec<Finding> {
     told.collect()
 }
 
-/// Which nodes do not serve.
+/// Findings for storage nodes that are unreachable, read-only or have seen a different log.
 pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     let here = status.nodes.iter().filter(|node| node.reachable && node.fault.is_empty()).count();
@@ -167,8 +162,7 @@ pub fn nodes(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// What helps a node that takes no writes. It tells its fault in words only; they choose an advice here, and nothing
-/// else.
+/// The remedy for a read-only node. Its fault is free text, which is matched only to choose this advice.
 fn way_out(fault: &str, retention_ms: u64) -> String {
     let tells = |words: &[&str]| words.iter().any(|word| fault.contains(word));
     if tells(&["restart"]) {
@@ -183,10 +177,10 @@ fn way_out(fault: &str, retention_ms: u64) -> String {
     }
 }
 
-/// Storage nodes that the leader has not heard since it began to lead. It takes each for reachable for the first
-/// seconds, and tells nothing else of it.
+/// Storage nodes that have not yet reported to a new leader. For the first seconds, the leader lists them as reachable
+/// with no other data.
 pub fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
-    // Where no process tells how it does, the servers are of a release in which none does.
+    // If no member reports a process status, the servers predate that field.
     let do_they_tell = status.members.iter().any(|member| member.process.is_some());
     let told_nothing = |node: &&NodeStatus| {
         let NodeStatus { process, chunks, used_bytes, missing_chunks, fault, .. } = node;
@@ -198,7 +192,7 @@ pub fn unheard(status: &GetStatusResponse) -> Vec<&NodeStatus> {
     status.nodes.iter().filter(|_| do_they_tell).filter(told_nothing).collect()
 }
 
-/// Everything that is wrong or soon will be, the worst first.
+/// All findings, most severe first.
 pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
     if status.restored_member.is_some() {
         return members(status);
@@ -220,26 +214,26 @@ pub fn findings(status: &GetStatusResponse) -> Vec<Finding> {
     found
 }
 
-/// How far the layout in force has got.
+/// The rollout state of the current layout.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// The servers do not tell.
+    /// The servers do not report it.
     Unknown,
-    /// Every node that has a share has proven it.
+    /// Every node in the layout has verified its data.
     Proven {
-        /// Nodes with a share.
+        /// Nodes in the layout.
         nodes: usize,
     },
-    /// Some have not yet.
+    /// Rebalancing is in progress.
     Moving {
-        /// Nodes that have.
+        /// Nodes that have verified their data.
         proven: usize,
-        /// Nodes with a share.
+        /// Nodes in the layout.
         nodes: usize,
     },
 }
 
-/// Whether every node has proven its share of the layout in force.
+/// The rollout state of the current layout.
 pub fn layout(status: &GetStatusResponse) -> Layout {
     let share: Vec<_> = status.nodes.iter().filter(|node| node.in_layout).collect();
     let proven = share.iter().filter(|node| has_proven(status, node)).count();
@@ -257,7 +251,8 @@ pub fn has_proven(status: &GetStatusResponse, node: &NodeStatus) -> bool {
     node.proven_layout >= status.layout_version
 }
 
-/// One sentence for all of it. Green only when nothing is missing and every node has proven its share.
+/// A one-line summary. It says "healthy" only if there are no problems, no unreported nodes and no rebalance in
+/// progress.
 pub fn headline(status: &GetStatusResponse) -> String {
     let findings = findings(status);
     let (problems, warnings) = (count(&findings, Level::Problem), count(&findings, Level::Warning));
@@ -299,7 +294,7 @@ pub fn report(status: GetStatusResponse) -> GetHealthResponse {
     }
 }
 
-/// The number of problems and warnings, in words; none of either is left out.
+/// Formats the numbers of problems and warnings, omitting a zero count.
 pub fn counted(problems: usize, warnings: usize) -> String {
     let text = |count: usize, what: &str| match count {
         0 => None,
@@ -310,12 +305,12 @@ pub fn counted(problems: usize, warnings: usize) -> String {
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
 }
 
-/// Whole percent; none of nothing.
+/// The percentage, rounded down; `None` if the total is zero.
 pub fn percent(part: u64, whole: u64) -> Option<u64> {
     part.saturating_mul(100).checked_div(whole)
 }
 
-/// A few names in a row, or how many there are.
+/// Joins names with commas, abbreviating a long list.
 fn listed(names: &[String]) -> String {
     let shown = names.len().min(if names.len() > NAMES_MAX { NAMES_MAX - 1 } else { NAMES_MAX });
     let mut text = names[..shown].join(", ");

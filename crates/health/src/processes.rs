@@ -1,5 +1,4 @@
-//! What processes say of themselves, whatever their role: how long their certificates count, and what their clocks
-//! say. (For their volumes see [`super::space`].)
+//! Checks common to all server roles: certificate expiry and clock skew. For volumes, see [`super::space`].
 
 use coffer_model::session::CLOCK_SKEW_MS_MAX;
 use coffer_model::time::utc_text;
@@ -11,47 +10,43 @@ use super::{Finding, Level, listed};
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
-/// A certificate with a life of at most so long is renewed by somebody: an authority, or cert-manager.
+/// Certificates with at most this lifetime are assumed to be renewed automatically, by the authority or cert-manager.
 const RENEWED_LIFE_MS_MAX: u64 = 90 * DAY_MS;
-/// So long before its end one that nobody renews is warned of.
+/// Warning period before a manually renewed certificate expires.
 const WARN_BEFORE_MS: u64 = 30 * DAY_MS;
-/// The same for one that should have been renewed by then.
+/// Warning period before an automatically renewed certificate expires.
 const WARN_RENEWED_BEFORE_MS: u64 = 10 * DAY_MS;
-/// Whoever renews certificates does it before this part of their life is left.
+/// Automatic renewal happens before only 1/N of the lifetime remains.
 const RENEWED_BEFORE_PART: u64 = 3;
-/// So long before it is made a certificate counts, for the sake of slow clocks.
+/// Certificates are backdated by this much, to tolerate slow clocks.
 const BACKDATED_MS: u64 = HOUR_MS;
-/// How long renewing takes.
+/// Time allowed for a renewal.
 const RENEWING_MS: u64 = 60_000;
-/// The last part of the time of warning, in which the matter is pressing.
+/// In the last 1/N of the warning period, the warning becomes a problem.
 const PRESSING_PART: u64 = 4;
 
-/// A clock that is off by more than this is named.
+/// Clock skew above which a finding is raised.
 pub const CLOCKS_DIFFER_MS: u64 = 60_000;
 
-/// What a process does.
+/// A server's role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     /// The metadata leader.
     Leader,
     /// Another metadata member.
     Member,
-    /// A storage node.
     Node,
-    /// A gateway.
     Gateway,
 }
 
-/// A process that has told how it does.
+/// A server that has reported its process status.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// What it does.
     pub role: Role,
-    /// What to call it in a sentence.
+    /// Display name for findings.
     pub name: String,
-    /// `host:port`; empty where it is not known.
+    /// `host:port`; empty if unknown.
     pub address: String,
-    /// What it reported.
     pub status: ProcessStatus,
 }
 
@@ -67,13 +62,13 @@ impl Process {
         Self { role, name: format!("{what} {which}"), address: address.to_owned(), status }
     }
 
-    /// The machine it runs on, as far as its address tells.
+    /// The host part of its address.
     pub(super) fn host(&self) -> &str {
         host_of(&self.address)
     }
 }
 
-/// All processes that have told how they do.
+/// All servers that have reported a process status.
 pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
     let members = status.members.iter().filter_map(|member| {
         let role = if member.leader { Role::Leader } else { Role::Member };
@@ -83,14 +78,14 @@ pub fn processes(status: &GetStatusResponse) -> Vec<Process> {
         .nodes
         .iter()
         .filter_map(|node| Some(Process::new(Role::Node, &node.address, &node.id, node.process?)));
-    // It does not say where it is; whoever asked it knows.
+    // The gateway does not report its address; the caller knows it.
     let gateway =
         status.gateway.iter().map(|told| Process::new(Role::Gateway, "", "in use", *told));
     members.chain(nodes).chain(gateway).collect()
 }
 
-/// What time it is by the clocks of the cluster, in ms since the Unix epoch. Servers that do not tell what their
-/// clocks say tell log time, which is never ahead of them for long.
+/// The median of the cluster's clocks, in milliseconds since the Unix epoch. For servers that report no clock, falls
+/// back to log time, which is never ahead for long.
 pub fn clock(status: &GetStatusResponse) -> u64 {
     match status.clock_ms {
         0 => status.log_time_ms,
@@ -98,7 +93,7 @@ pub fn clock(status: &GetStatusResponse) -> u64 {
     }
 }
 
-/// Whose certificates end soon, or have ended. Those of one day are one matter.
+/// Findings for expired or expiring certificates, grouped by expiry day.
 pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
     struct Ending {
         end_ms: u64,
@@ -142,7 +137,7 @@ pub fn certificates(processes: &[Process], now_ms: u64) -> Vec<Finding> {
     told.collect()
 }
 
-/// Whether a certificate is to be warned of; not if it is not told when it ends.
+/// The severity of a certificate's expiry; `None` if it is distant or not reported.
 fn ending_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
     let life_ms = end_ms.saturating_sub(start_ms);
     let warn_before_ms = if life_ms > RENEWED_LIFE_MS_MAX {
@@ -160,7 +155,7 @@ fn ending_level(start_ms: u64, end_ms: u64, now_ms: u64) -> Option<Level> {
     }
 }
 
-/// Whose clocks are not those of the others. Processes of one machine have one clock.
+/// Findings for clocks that deviate from the median, grouped by host.
 pub fn clocks(processes: &[Process]) -> Vec<Finding> {
     let middle_ms = middle_offset_ms(processes);
     let mut wrong: Vec<(&str, i64, Vec<String>)> = Vec::new();
@@ -186,7 +181,7 @@ pub fn clocks(processes: &[Process]) -> Vec<Finding> {
     told.collect()
 }
 
-/// A clock that is off by so much.
+/// A finding for a clock skew of `ahead_ms`.
 pub fn clock_finding(what: String, ahead_ms: i64) -> Finding {
     let is_shut_out = ahead_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX;
     let level = if is_shut_out { Level::Problem } else { Level::Warning };
@@ -203,15 +198,14 @@ pub fn ahead_text(ahead_ms: i64) -> String {
     format!("{} {direction}", span_text(ahead_ms.unsigned_abs()))
 }
 
-/// How far the clock of a process is ahead of the leader's, if it is told: for another process than the leader, zero
-/// is not.
+/// A server's clock offset from the leader, if reported. Zero means unreported, except for the leader.
 fn offset_ms(process: &Process) -> Option<i64> {
     let offset_ms = process.status.clock_offset_ms;
     (offset_ms != 0 || process.role == Role::Leader).then_some(offset_ms)
 }
 
-/// How far the middle one of all clocks is ahead of the leader's, whose own may be the wrong one. Of two in the
-/// middle it is the one nearer to the leader's.
+/// The median clock offset from the leader, whose own clock may be wrong. For an even count, the value between the
+/// middle two that is nearest to the leader's.
 fn middle_offset_ms(processes: &[Process]) -> i64 {
     let mut offsets: Vec<i64> = processes.iter().filter_map(offset_ms).collect();
     if !processes.iter().any(|process| process.role == Role::Leader) {
@@ -225,7 +219,7 @@ fn middle_offset_ms(processes: &[Process]) -> i64 {
     }
 }
 
-/// A span of time to the precision that matters.
+/// Formats a duration, rounded to a suitable unit.
 pub fn span_text(ms: u64) -> String {
     let rounded = |unit_ms: u64| ms.saturating_add(unit_ms / 2) / unit_ms;
     match ms {

@@ -3,10 +3,10 @@
 use coffer_proto::v1::{GetStatusResponse, MemberStatus, NodeStatus, ProcessStatus};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
-/// What time it is in these tests.
+/// The current time in tests.
 pub const NOW: u64 = 1_800_000_000_000;
 
-/// A cluster that is well, told by servers that fill everything in but how their processes do.
+/// A healthy cluster whose servers report everything except their process status.
 pub fn well() -> GetStatusResponse {
     let member = |id: u64| MemberStatus {
         id: id.to_string(),
@@ -38,7 +38,7 @@ pub fn well() -> GetStatusResponse {
     }
 }
 
-/// A process that is well, on a volume of this size.
+/// A healthy process status with the given volume size and free space.
 pub fn process(size: u64, free: u64) -> ProcessStatus {
     ProcessStatus {
         certificate_start_ms: NOW - 265 * DAY_MS,
@@ -49,7 +49,7 @@ pub fn process(size: u64, free: u64) -> ProcessStatus {
     }
 }
 
-/// A cluster that is well, where every process tells how it does.
+/// A healthy cluster in which every server reports its process status.
 pub fn well_and_telling() -> GetStatusResponse {
     let mut status = GetStatusResponse { clock_ms: NOW, ..well() };
     let told = Some(process(100 << 30, 60 << 30));

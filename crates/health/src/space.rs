@@ -1,4 +1,4 @@
-//! How much space is left: on the volumes of all processes, and for chunks.
+//! Free space checks: server volumes and storage node capacity.
 
 use coffer_model::recovery::RETENTION_SUSPENDED_MS;
 use coffer_proto::v1::{GetStatusResponse, NodeStatus};
@@ -7,30 +7,29 @@ use coffer_service::config::units::size_text;
 use super::processes::span_text;
 use super::{Finding, Level, Process, Role, listed, percent};
 
-/// Less free space than this part of a volume, in percent, is warned of.
+/// Free space, in per cent, below which a warning is raised.
 const LOW_PERCENT: u64 = 15;
-/// With less than this it is about to be full.
+/// Free space, in per cent, below which a problem is raised.
 const VERY_LOW_PERCENT: u64 = 5;
-/// On a small volume a part is too little to go by: stores grow by files of 64 MiB, and storage nodes leave as much
-/// free. So less than this is low as well, but never more than half of a volume,
+/// Absolute warning threshold, capped at half of the volume. A percentage is too little on a small volume: stores grow
+/// in 64 MiB files, and storage nodes reserve as much again.
 const LOW_BYTES: u64 = 384 << 20;
-/// and less than this is very low, but never more than a quarter.
+/// Absolute problem threshold, capped at a quarter of the volume.
 const VERY_LOW_BYTES: u64 = 160 << 20;
 
-/// What a storage node offers where its configuration does not say. It says nothing of what its volume can hold.
+/// The capacity that a storage node reports if none is configured. It is unrelated to the volume's size.
 const CAPACITY_NOT_SET: u64 = 1 << 40;
 
 /// Space for chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Space {
-    /// All that can be held, with what is there.
+    /// Total bytes, used and free.
     pub bytes: u64,
-    /// What is free.
     pub free_bytes: u64,
 }
 
-/// The space of a storage node: what it was told to offer, or what its volume can hold, if that is less. None if
-/// neither is known.
+/// A storage node's space: the smaller of its configured capacity and what its volume can hold. `None` if neither is
+/// known.
 pub fn space_of_node(node: &NodeStatus) -> Option<Space> {
     let NodeStatus { capacity_bytes, used_bytes, process, .. } = node;
     let volume = process.filter(|process| process.volume_size_bytes > 0);
@@ -41,15 +40,15 @@ pub fn space_of_node(node: &NodeStatus) -> Option<Space> {
     Some(Space { bytes: used_bytes.saturating_add(free_bytes), free_bytes })
 }
 
-/// The space of all storage nodes together, and how many of them it is known of.
+/// The total space of all storage nodes, and the number of nodes for which it is known.
 pub fn space_of_all(status: &GetStatusResponse) -> (Space, usize) {
     let spaces: Vec<Space> = status.nodes.iter().filter_map(space_of_node).collect();
     let sum = |of: fn(&Space) -> u64| spaces.iter().map(of).fold(0, u64::saturating_add);
     (Space { bytes: sum(|it| it.bytes), free_bytes: sum(|it| it.free_bytes) }, spaces.len())
 }
 
-/// Which volumes are nearly full. Processes of one machine whose volumes are of one size have the same one, as far
-/// as can be told, and are named together.
+/// Findings for nearly full volumes. Servers on one host with equal volume sizes are assumed to share a volume, and are
+/// grouped.
 pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
     let mut low: Vec<(Level, Vec<&Process>)> = Vec::new();
     for process in processes {
@@ -95,7 +94,7 @@ pub fn volumes(processes: &[Process], retention_ms: u64) -> Vec<Finding> {
     told.collect()
 }
 
-/// Whether a volume is nearly full; not if nothing is told of it.
+/// The severity of a volume's fill level; `None` if it is fine or not reported.
 fn volume_level(size: u64, free: u64) -> Option<Level> {
     let least = |part: u64, bytes: u64, of_small: u64| {
         (size / 100).saturating_mul(part).max(bytes.min(size / of_small))
@@ -108,7 +107,7 @@ fn volume_level(size: u64, free: u64) -> Option<Level> {
     }
 }
 
-/// Which storage nodes have nearly used up what they were told to offer, while there is more on their volumes.
+/// Findings for storage nodes that are near their configured capacity while their volume has more space.
 pub fn capacities(status: &GetStatusResponse) -> Vec<Finding> {
     let mut found = Vec::new();
     for node in &status.nodes {

@@ -3,7 +3,7 @@ use crate::samples::*;
 
 type Harm = fn(&mut GetStatusResponse);
 
-/// Harms a cluster and compares what is found: the level, words of what is said, and words of the way out.
+/// Injects a fault into a healthy status, and checks each finding's level and substrings of its description and remedy.
 #[track_caller]
 pub(crate) fn check(harm: Harm, expected: &[(Level, &str, &str)]) {
     let mut status = well_and_telling();
@@ -62,7 +62,7 @@ fn what_is_wrong_is_said_in_plain_words() {
     }
 }
 
-/// Goal: nobody is told to start a node again that comes back by itself. Method: the faults that nodes tell.
+/// A node that recovers by itself must not get the advice to restart.
 #[test]
 fn only_a_node_that_needs_it_is_to_be_started_again() {
     let rows = [
@@ -97,19 +97,19 @@ fn green_only_when_every_node_has_proven_its_share() {
     status.nodes[1].proven_layout = 1;
     assert_eq!(layout(&status), Layout::Moving { proven: 2, nodes: 3 });
     assert!(headline(&status).contains("2 of 3 nodes"));
-    // A node without a share has nothing to prove.
+    // A node outside the layout has nothing to verify.
     status.nodes[1].in_layout = false;
     assert_eq!(layout(&status), Layout::Proven { nodes: 2 });
     status.former_layouts = 1;
     assert_eq!(layout(&status), Layout::Moving { proven: 2, nodes: 2 });
-    // Servers that tell nothing of it.
+    // Servers that do not report verification.
     status.nodes.iter_mut().for_each(|node| node.proven_layout = 0);
     assert_eq!(layout(&status), Layout::Unknown);
     status.nodes[0].missing_chunks = 1;
     assert_eq!(headline(&status), "1 problem");
 }
 
-/// Goal: a warning shows, and what looks for "healthy" still finds it.
+/// Scripts that match "healthy" still succeed if there is only a warning.
 #[test]
 fn a_warning_is_no_problem_yet() {
     let mut status = well_and_telling();
@@ -121,8 +121,7 @@ fn a_warning_is_no_problem_yet() {
     assert_eq!(headline(&status), "1 problem, 1 warning");
 }
 
-/// Goal: a leader that has not heard a node says neither that it is there nor that it is lost. Method: what a new
-/// leader tells, and servers of a release that never tells how processes do.
+/// Such a node counts as neither healthy nor unreachable. Older servers, which report no process status, are exempt.
 #[test]
 fn a_node_that_a_new_leader_has_not_heard_is_neither_there_nor_lost() {
     let mut status = well_and_telling();

@@ -3,8 +3,7 @@ use crate::Level;
 use crate::samples::well;
 use crate::tests::check;
 
-/// Goal: copies that no node can give are not said to come by themselves. Method: which nodes lack chunks, and which are
-/// not there.
+/// The advice must not promise automatic repair when no reachable node may have the chunks.
 #[test]
 fn lost_chunks_are_not_called_repair() {
     let lacks = |node: &mut NodeStatus| (node.missing_chunks, node.quarantined_chunks) = (10, 10);
@@ -20,7 +19,7 @@ fn lost_chunks_are_not_called_repair() {
     lacks(&mut status.nodes[2]);
     let told = fix(&status);
     assert!(told.contains("no intact replica remains") && !told.contains("automatic"), "{told}");
-    // Once the nodes have asked each other for all of them, it is said plainly, and once.
+    // Once the nodes have confirmed the loss, it is reported as a single finding.
     status.nodes.iter_mut().for_each(|node| node.lost_chunks = 10);
     let [found] = &copies(&status)[..] else { panic!("{:?}", copies(&status)) };
     assert!(found.what.starts_with("10 chunks are lost: no storage node"), "{found:?}");
@@ -43,9 +42,9 @@ fn a_pace_comes_of_two_looks() {
     let told = |chunks_per_second, seconds_left| Some(Pace { chunks_per_second, seconds_left });
     let rows = [
         (look(100, 0), look(90, 10), told(10, 9)),
-        // More went missing meanwhile; what was fetched counts.
+        // More chunks went missing meanwhile, so the fetched count gives the rate.
         (look(100, 5), look(120, 15), told(10, 12)),
-        // A server that does not count what it fetched.
+        // A server that does not report a fetched count.
         (look(100, 0), look(80, 0), told(20, 4)),
         (look(100, 7), look(100, 7), None),
         (look(1, 0), look(0, 1), None),
@@ -55,8 +54,8 @@ fn a_pace_comes_of_two_looks() {
     }
 }
 
-/// Goal: while chunks come, it is never said that nothing moves. Method: a node that gets 200 a second and reports every
-/// three seconds, looked at from every moment between two reports on, once a second.
+/// A node repairs 200 chunks per second and reports every three seconds. Sampling once a second must find that rate,
+/// whenever it starts.
 #[test]
 fn what_moves_is_seen_to_move_whenever_one_looks() {
     let at = |ms: u64| {
@@ -78,7 +77,7 @@ fn what_moves_is_seen_to_move_whenever_one_looks() {
         assert_eq!(pace.map(|pace| pace.chunks_per_second), Some(200), "from {begin} ms on");
         assert_eq!(progress.pace(&latest.nodes[0]), None);
     }
-    // Where nothing comes, it ends.
+    // Without progress, sampling stops.
     let progress = Progress::new(&at(0));
     assert!(!progress.is_worth_a_look(&at(0), REPORTED_WITHIN_MS));
 }

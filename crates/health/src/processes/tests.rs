@@ -2,8 +2,8 @@ use super::*;
 use crate::samples::{NOW, process, well_and_telling};
 use crate::tests::check;
 
-/// Goal: a certificate is warned of in time, one that is automatic renewal failed only once it should have been, and one
-/// that does not tell its end never. Method: life and what is left, in days.
+/// Rows are (lifetime, remaining) in days. An automatically renewed certificate is reported only once renewal is
+/// overdue, and an unknown expiry never.
 #[test]
 fn certificates_are_warned_of_in_time() {
     use Level::{Problem, Warning};
@@ -18,7 +18,7 @@ fn certificates_are_warned_of_in_time() {
         (90, 11, None),
         (90, 9, Some(Warning)),
         (90, 2, Some(Problem)),
-        // Renewed by the authority once an hour, so 30 days are left, or 7 of 7.
+        // The authority renews hourly, so normally almost the whole lifetime remains.
         (30, 11, None),
         (30, 9, Some(Warning)),
         (7, 3, None),
@@ -35,7 +35,7 @@ fn certificates_are_warned_of_in_time() {
     assert_eq!(ending_level(NOW - 400 * DAY_MS, NOW - 35 * DAY_MS, NOW), Some(Problem));
 }
 
-/// Goal: nine certificates that were made together are one matter, and the way out fits whoever makes them.
+/// Certificates issued together give one finding, whose remedy depends on how they are renewed.
 #[test]
 fn certificates_that_end_together_are_told_together() {
     check(
@@ -66,8 +66,8 @@ fn certificates_that_end_together_are_told_together() {
     );
 }
 
-/// Goal: the process whose clock is wrong is named, with how much and which way, and nobody else is. Method: clocks in
-/// minutes ahead of the leader's, of three members (the first leads) and three nodes.
+/// Rows are clock offsets in minutes from the leader, for three members (the leader first) and three nodes. Only the
+/// skewed server is reported, with the amount and direction.
 #[test]
 fn the_wrong_clock_is_named() {
     use Level::{Problem, Warning};
@@ -88,7 +88,7 @@ fn the_wrong_clock_is_named() {
         let members = status.members.iter_mut().map(|it| &mut it.process);
         let all = members.chain(status.nodes.iter_mut().map(|it| &mut it.process)).flatten();
         for (process, minutes) in all.zip(minutes) {
-            // Zero would be no word.
+            // Zero would mean unreported.
             process.clock_offset_ms = minutes * 60_000 + 1;
         }
         let found = clocks(&processes(&status));
@@ -119,7 +119,7 @@ fn processes_of_one_machine_have_one_clock() {
     assert!(found[0].what.contains("metadata member b:1, storage node b:2"), "{found:?}");
 }
 
-/// Goal: what time it is does not depend on one wrong clock, be it the leader's.
+/// One wrong clock does not affect the result, even the leader's.
 #[test]
 fn the_time_is_that_of_most_clocks() {
     let mut status = well_and_telling();

@@ -5,8 +5,8 @@ use crate::tests::check;
 const MIB: u64 = 1 << 20;
 const GIB: u64 = 1 << 30;
 
-/// Goal: a volume is warned of before it is full, a small one as well, and a small one that is nearly empty is not.
-/// Method: size and free space; a storage node takes no more below 128 MiB.
+/// Rows are (size, free). A small volume must be reported before a node stops writing at 128 MiB free, but not while it
+/// is nearly empty.
 #[test]
 fn a_volume_is_warned_of_before_it_is_full() {
     use Level::{Problem, Warning};
@@ -29,7 +29,6 @@ fn a_volume_is_warned_of_before_it_is_full() {
     }
 }
 
-/// Goal: each way out fits who writes to the volume. Method: one kind of process at a time on a volume that fills.
 #[test]
 fn the_way_out_of_a_full_volume_fits_who_writes_to_it() {
     check(
@@ -74,7 +73,7 @@ fn one_volume_of_several_processes_is_one_matter() {
     );
 }
 
-/// Goal: a node that was told to offer less than its volume has is warned of as well, and a default says nothing.
+/// A configured capacity below the volume's size has its own thresholds.
 #[test]
 fn what_a_node_offers_runs_out_as_well() {
     let rows = [(840, None), (870, Some(Level::Warning)), (960, Some(Level::Problem))];
@@ -85,14 +84,14 @@ fn what_a_node_offers_runs_out_as_well() {
             assert_eq!(found.first().map(|finding| finding.level), expected, "{used}: {found:?}");
         }
     }
-    // The volume is the smaller one; it is warned of by itself.
+    // The volume is the tighter limit, and has its own finding.
     let mut status = well_and_telling();
     (status.nodes[0].capacity_bytes, status.nodes[0].used_bytes) = (100 * GIB, 90 * GIB);
     status.nodes[0].process = Some(process(100 * GIB, 9 * GIB));
     assert_eq!(capacities(&status), []);
 }
 
-/// Goal: space is what can be held. Method: capacity, use, and free space on a volume of 500.
+/// Rows are capacity, used bytes and free space on a volume of 500 bytes.
 #[test]
 fn space_is_what_can_be_held() {
     let space = |bytes, free_bytes| Some(Space { bytes, free_bytes });
