@@ -1,9 +1,9 @@
-//! How a process with a new volume gets into the cluster: it waits until an administrator has it taken in, or
-//! takes the place of one whose volume is lost by the standing policy (docs/formats/descriptor.md, "A
-//! replacement"). It is not how a place is given; that is for the members to decide.
+//! Joins a server with a new volume to the cluster. The server either waits for an administrator to add it, or replaces
+//! a lost volume under the replacement policy (docs/formats/descriptor.md, "A replacement"). The members decide whether
+//! to admit it.
 //!
-//! The join token never leaves the process: it signs the descriptor in which this very volume has the place,
-//! so whoever sees the request can use it for nothing else.
+//! The join token never leaves the process. It signs a descriptor that names this volume, so an intercepted request is
+//! useless for anything else.
 
 pub mod token;
 pub mod volume;
@@ -34,43 +34,37 @@ use crate::token::JoinToken;
 use crate::waiting::Description;
 pub use crate::waiting::identify;
 
-/// How long a member may take to answer: it asks the others, and waits for a majority's disks.
+/// Timeout of a call to a member, which consults the other members and waits for a majority to sync.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Channels that are kept open.
+/// Size of the channel pool.
 const CHANNELS_MAX: usize = 64;
-/// How many times in a row members may have more descriptors to tell of; each time it is 64 of them.
+/// Maximum consecutive `GetDescriptor` calls. Each returns up to 64 descriptors.
 const DESCRIPTOR_CALLS_MAX: usize = 64;
-/// The distances at which a newcomer asks again. It never gives up: the policy may be set, and the old volume
-/// fall silent, at any time.
+/// Retry backoff. Attempts are unlimited: the policy may be set, or the old volume become unreachable, at any time.
 const BACKOFF: Backoff =
     Backoff { first: Duration::from_millis(500), max: Duration::from_secs(15), attempts: u32::MAX };
 
-/// What a newcomer is, and whose place it asks for.
+/// The joining server, and the server that it replaces.
 #[derive(Clone, Debug)]
 pub enum Newcomer {
-    /// A storage node.
     Node {
-        /// Its own id.
         id: NodeId,
-        /// The id of the lost one; none: the members choose.
+        /// The ID of the lost node. If `None`, the members choose one.
         replaces: Option<String>,
-        /// The zone in which they choose.
+        /// The zone in which the members look for a lost node.
         zone: String,
-        /// Where it will be reached.
+        /// The advertised address.
         address: String,
-        /// Where it listens.
         listen: SocketAddr,
     },
-    /// A metadata member.
     Member {
-        /// Its own id.
         id: MemberId,
-        /// The id or the address of the lost one.
+        /// The ID or address of the lost member.
         replaces: String,
     },
 }
 
-/// Why a newcomer does not get in, whatever comes.
+/// Permanent failures to join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
@@ -82,8 +76,8 @@ pub enum JoinError {
     Stopped,
 }
 
-/// Asks the members until the cluster has taken this newcomer in, and gives the signed descriptors after the first
-/// one, of which the last names it.
+/// Retries until the cluster admits this server. Returns the signed descriptors after the first; the last one lists the
+/// server.
 pub async fn join(
     asking: Asking<'_>,
     first: Descriptor,
@@ -144,8 +138,8 @@ async fn ask_until_named(
             return Err(JoinError::Dismissed);
         }
         if reason != said {
-            // Said once for each reason: a newcomer may wait for long. Id and key are what an administrator
-            // needs to give it a place of its own.
+            // Log once per reason, because the wait can be long. An administrator needs the ID and key to add the
+            // server.
             let id = match &round.asking.newcomer {
                 Newcomer::Node { id, .. } => id.to_string(),
                 Newcomer::Member { id, .. } => id.to_string(),
@@ -169,19 +163,16 @@ async fn ask_until_named(
     }
 }
 
-/// Who asks, and with what.
+/// The identity and credentials of a joining server.
 pub struct Asking<'a> {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The process's certificates.
     pub tls: &'a Arc<LiveTls>,
-    /// What it is.
     pub newcomer: Newcomer,
     /// The public key on its volume.
     pub key: PublicKey,
-    /// The join token; none: it asks for no place, and waits for an administrator to give it one.
+    /// Without a token, the server requests no replacement and waits for an administrator to add it.
     pub token: Option<&'a JoinToken>,
-    /// The addresses of the members as far as they are known here. Those of the first descriptor may be gone.
+    /// Known member addresses. Those in the first descriptor may be obsolete.
     pub members: Vec<String>,
 }
 
@@ -191,14 +182,14 @@ struct Round<'a> {
     channels: ChannelPool,
     followed: Followed,
     successors: Vec<Vec<u8>>,
-    /// Whether a descriptor on the way named this volume.
+    /// Whether any descriptor so far listed this volume.
     was_named: bool,
     /// The lost volume whose place was last requested. Only a later attempt may learn that the request succeeded.
     requested: Option<String>,
 }
 
 impl Round<'_> {
-    /// One attempt: says whether the newcomer is in; if not, it was once and never will be again.
+    /// Makes one attempt to join. Returns `false` if the volume was removed from the cluster and can never rejoin.
     async fn attempt(&mut self) -> Result<bool, Status> {
         self.follow().await?;
         if self.is_named() {
@@ -229,7 +220,7 @@ impl Round<'_> {
             .ask(async |channel| JoinServiceClient::new(channel).find_seat(wanted.clone()).await);
         let lost = found.await?.lost;
         let next = self.next(&lost).ok_or_else(|| {
-            // It was replaced since the descriptor was asked for.
+            // The lost volume was replaced after the descriptor was fetched.
             Status::aborted("another server has already replaced the lost volume")
         })?;
         let descriptor = encode(&next);
@@ -250,7 +241,7 @@ impl Round<'_> {
         Err(Status::aborted("this server is not in the descriptor yet"))
     }
 
-    /// Tells the authority and the administrators that this server waits.
+    /// Announces this server as waiting, for the authority and the administrators.
     async fn announce(&self) {
         let describe = |id: &[u8], address: &str, zone: &str| pb::WaitingNode {
             id: id.to_vec().into(),
@@ -273,13 +264,13 @@ impl Round<'_> {
         };
         let announced = self
             .ask(async |channel| JoinServiceClient::new(channel).announce(request.clone()).await);
-        // Members of an earlier release do not know the call.
+        // Members of an earlier release do not implement this RPC.
         if let Err(status) = announced.await {
             tracing::debug!(%status, "the members do not list this server as waiting");
         }
     }
 
-    /// The descriptor in which this newcomer has the place.
+    /// The next descriptor, in which this server replaces `lost`.
     fn next(&self, lost: &str) -> Option<Descriptor> {
         let (latest, key) = (&self.followed.descriptor, self.asking.key);
         match &self.asking.newcomer {
@@ -299,7 +290,7 @@ impl Round<'_> {
         named == Some(self.asking.key)
     }
 
-    /// Follows the descriptors to the one in force.
+    /// Fetches and verifies descriptors up to the current one.
     async fn follow(&mut self) -> Result<(), Status> {
         self.was_named |= self.is_named();
         for _ in 0..DESCRIPTOR_CALLS_MAX {
@@ -326,7 +317,7 @@ impl Round<'_> {
         Ok(())
     }
 
-    /// Asks one member after the other until one answers, or refuses for a reason of its own.
+    /// Tries each member in turn until one succeeds or returns a definitive error.
     async fn ask<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
@@ -341,7 +332,7 @@ impl Round<'_> {
             match contained(call(channel)).await {
                 Ok(answer) => return Ok(answer.into_inner()),
                 Err(refusal) => {
-                    // Who is not there, or does not know who leads, does not speak for the cluster.
+                    // An error from an unreachable, stopping or leaderless member is not definitive.
                     let is_final = reason_of(&refusal).is_some_and(|it| {
                         it.code != Reason::NotLeader && it.code != Reason::Stopping
                     });

@@ -1,11 +1,10 @@
-//! The join token: an Ed25519 key that whoever runs the cluster keeps, and of which the descriptor has the
-//! hash. As text it is
+//! The join token: an Ed25519 key held by the operator. The descriptor contains its hash. The text form is
 //!
 //! ```text
 //! coffer-join-1-<32 bytes of the seed><first 4 bytes of the hash of the public key>   in hexadecimal
 //! ```
 //!
-//! so that a token that was copied wrongly is noticed as such.
+//! The checksum detects copying errors.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,20 +18,17 @@ use zeroize::Zeroizing;
 
 const PREFIX: &str = "coffer-join-1-";
 const CHECK_BYTES: usize = 4;
-/// A file longer than this holds something else.
+/// Larger files are rejected without being read.
 const FILE_BYTES_MAX: u64 = 4096;
 
-/// A secret key that gets a new volume into the cluster. It is wiped when it is dropped.
+/// A secret key that admits a new volume to the cluster. Zeroised on drop.
 pub struct JoinToken(SigningKey);
 
-/// Why there is no join token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
     #[error("cannot read the join token {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -45,14 +41,13 @@ pub enum TokenError {
 }
 
 impl JoinToken {
-    /// A new one.
     pub fn random() -> Result<Self, TokenError> {
         let mut seed = Zeroizing::new([0; 32]);
         getrandom::fill(&mut *seed).map_err(TokenError::Random)?;
         Ok(Self(SigningKey::from_bytes(&seed)))
     }
 
-    /// The one that stands in a file, with white space around it or not.
+    /// Reads a token from a file, ignoring surrounding white space.
     pub fn read(path: &Path) -> Result<Self, TokenError> {
         let failed = |source| TokenError::Read { path: path.to_owned(), source };
         if std::fs::metadata(path).map_err(failed)?.len() > FILE_BYTES_MAX {
@@ -63,7 +58,6 @@ impl JoinToken {
         Self::parse(text.trim())
     }
 
-    /// Reads the text form.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let digits = text.strip_prefix(PREFIX).ok_or(TokenError::Malformed)?;
         let mut bytes = Zeroizing::new([0; 32 + CHECK_BYTES]);
@@ -78,7 +72,7 @@ impl JoinToken {
         }
     }
 
-    /// The text form, for a file or a secret of who runs the cluster.
+    /// The text form, for a file or a Kubernetes Secret.
     pub fn to_text(&self) -> Zeroizing<String> {
         let seed = Zeroizing::new(self.0.to_bytes());
         let digits = Zeroizing::new(hex::encode(*seed));
@@ -86,7 +80,7 @@ impl JoinToken {
         Zeroizing::new([PREFIX, &digits, &check].concat())
     }
 
-    /// By which the policy of a descriptor names it.
+    /// The hash that identifies the token in a descriptor's replacement policy.
     pub fn hash(&self) -> Hash {
         join_token_hash(&self.public_key())
     }
@@ -132,7 +126,7 @@ mod tests {
         }
     }
 
-    /// The seed of the vector in docs/formats, as text.
+    /// Uses the seed of the test vector in docs/formats.
     #[test]
     fn the_text_form_is_what_the_format_says() {
         let token = JoinToken(SigningKey::from_bytes(&[0x40; 32]));

@@ -1,5 +1,5 @@
-//! What a storage node serves while it waits to be added: its own description. The authority asks for it at the address that
-//! it expects the node to have, so the join token alone cannot get another volume admitted.
+//! Serves a storage node's description while it waits to be added. The authority requests the description at the node's
+//! expected address, so the join token alone cannot get another volume admitted.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -54,7 +54,7 @@ impl Description {
             Err(error) => return tracing::warn!(%listen, %error, "cannot listen while waiting"),
         };
         let server = NewcomerServiceServer::new(self);
-        // To those who look for a lost node at this address, it is still down.
+        // Reject all other calls, so that probes for a lost node at this address still find it down.
         let service = service_fn(move |request: http::Request<Body>| {
             let server = server.clone();
             async move {
