@@ -1,4 +1,4 @@
-//! What a release has in its namespace already.
+//! Lists the existing resources of a Helm release in its namespace.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,13 +14,13 @@ use serde::de::DeserializeOwned;
 use crate::PrepareError;
 use crate::release::{Release, Role, Volume};
 
-/// Where the chart writes down the values that are used when a cluster is founded, on the authority's StatefulSet.
+/// Annotation on the authority's StatefulSet in which the chart records the bootstrap-only values.
 const FOUNDING: &str = "coffer/founding";
-/// Where it records `upgrade.confirmed`.
+/// Annotation in which the chart records `upgrade.confirmed`.
 const CONFIRMED: &str = "coffer/confirmed";
 const COMPONENT: &str = "app.kubernetes.io/component";
 
-/// What is there of a release, or of an earlier one of its name.
+/// The existing resources of a release, or of an earlier one with the same name.
 #[derive(Debug, Default)]
 pub(crate) struct Found {
     pub(crate) claims: Vec<Claim>,
@@ -36,7 +36,7 @@ pub(crate) struct Recorded {
     pub(crate) confirmed: BTreeSet<String>,
 }
 
-/// The volume of a pod.
+/// A pod's PersistentVolumeClaim.
 #[derive(Debug)]
 pub(crate) struct Claim {
     pub(crate) name: String,
@@ -47,11 +47,11 @@ pub(crate) struct Claim {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ClaimState {
-    /// It never had a volume, so nothing can be in it.
+    /// Never bound, so it holds no data.
     Waits,
-    /// It may have data.
+    /// It may hold data.
     Kept,
-    /// Somebody has deleted it, and it goes when its pod does.
+    /// Marked for deletion; it is removed with its pod.
     Deleted,
 }
 
@@ -133,7 +133,7 @@ where
         + DeserializeOwned,
     K::DynamicType: Default,
 {
-    // Not by the chart's name, which a value can change: the former release's objects are looked for.
+    // Do not select by the chart's name, which a value can override: the previous release's objects must match too.
     let labels = format!(
         "app.kubernetes.io/instance={},{COMPONENT} in (authority,metadata,storage)",
         release.name
@@ -158,7 +158,7 @@ impl Claim {
     fn of(claim: PersistentVolumeClaim) -> Option<Self> {
         let role = role_of(&claim.metadata)?;
         let name = claim.name_any();
-        // Another chart may call a component as we do, but not its pods too.
+        // Another chart may use the same component label, so check the claim's name as well.
         let is_ours =
             name.starts_with("data-") && name.contains(&format!("-{}-", role.component()));
         let phase = claim.status.and_then(|status| status.phase);

@@ -1,8 +1,7 @@
-//! What Coffer does in a Kubernetes cluster by its API. Nothing else of Coffer speaks to it.
+//! The Helm chart's pre-install and pre-upgrade hook, and Coffer's only use of the Kubernetes API.
 //!
-//! Before a release of the chart is installed or upgraded, [`prepare`] looks at what its namespace has, refuses what
-//! would take a cluster or its data away, and makes the release's Secret where there is none. [`release`] decides,
-//! from values to values; [`found`] and [`secret`] ask the API.
+//! [`prepare`] inspects the namespace, rejects a release that would destroy the cluster or its data, and creates the
+//! release's Secret if it is missing. The checks in [`release`] are pure; [`existing`] and [`secret`] call the API.
 
 mod confirmations;
 mod found;
@@ -19,13 +18,11 @@ use found::Found;
 pub use release::{Fault, FoundingValue, Refusal, Registration, Release, Role, Set, Volume};
 pub use secret::{Ensured, SecretError};
 
-/// For so long pods may take to be ready before an upgrade is refused because of them: an earlier upgrade may still
-/// be replacing some.
+/// How long to wait for pods to become ready before rejecting an upgrade. An earlier upgrade may still be replacing
+/// some.
 const READY_WITHIN: Duration = Duration::from_secs(120);
-/// How often it is looked meanwhile.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
 
-/// Why a release is not prepared.
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
     #[error(
@@ -34,9 +31,8 @@ pub enum PrepareError {
     NoCluster(#[source] Box<dyn std::error::Error + Send + Sync>),
     #[error("cannot list the {what} in this namespace through the Kubernetes API")]
     List {
-        /// What was asked for.
+        /// The kind of resource.
         what: &'static str,
-        /// What it says.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -46,9 +42,9 @@ pub enum PrepareError {
     Refused(#[from] Refusal),
 }
 
-/// Makes a secret in this pod's namespace, if there is none of that name; one that is there is never changed. Where
-/// `release` says what is about to be installed, that is refused if it would take a cluster or its data away.
-/// `waits` is called once if pods have to become ready first.
+/// Creates the Secret in this pod's namespace if it is missing; an existing one is never changed. If `release` is
+/// given, first rejects it if it would destroy the cluster or its data. The callback runs once if pods have to become
+/// ready first.
 pub async fn prepare(
     secret: &str,
     contents: BTreeMap<String, Zeroizing<Vec<u8>>>,

@@ -1,4 +1,4 @@
-//! Whether what the chart is about to make leaves the cluster that is there whole. Nothing is asked or done here.
+//! Pure checks that a Helm release is safe for the existing cluster and its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,19 +22,16 @@ pub enum Registration {
     Unknown,
 }
 
-/// What the chart is about to make, as its templates say (`coffer.release`).
+/// The release that the chart is about to install, as rendered by the `coffer.release` template.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Release {
-    /// The release's name.
     pub name: String,
-    /// Its namespace.
     pub namespace: String,
-    /// Its StatefulSets.
     pub sets: Vec<Set>,
-    /// Values that are used when the cluster is founded, and not later.
+    /// Values that apply only at bootstrap.
     pub founding: BTreeMap<String, FoundingValue>,
-    /// What an administrator confirms, in the words of a refusal.
+    /// The entries of `upgrade.confirmed`, which override faults.
     pub confirmed: BTreeSet<String>,
 }
 
@@ -42,49 +39,42 @@ pub struct Release {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Set {
-    /// Its name.
     pub name: String,
-    /// What its pods are.
     pub role: Role,
-    /// How many pods it has.
+    /// Number of replicas.
     pub pods: u32,
     /// Whether an upgrade replaces its pods.
     pub is_replaced: bool,
-    /// What each pod's volume is to be.
+    /// The volume claim template.
     pub volume: Volume,
 }
 
-/// What a pod is.
+/// The server role of a pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Role {
-    /// The authority.
     Authority,
-    /// A metadata member.
     Metadata,
-    /// A storage node.
     Storage,
 }
 
-/// What a volume is to be.
+/// The settings of a volume claim template.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Volume {
-    /// Its size, as Kubernetes writes it.
+    /// A Kubernetes quantity, such as `10Gi`.
     pub size: String,
-    /// Its storage class; empty: the default.
+    /// Empty for the default storage class.
     pub storage_class: String,
-    /// Its access modes.
     pub access_modes: Vec<String>,
 }
 
-/// A value that is used when the cluster is founded, and not later.
+/// A chart value that applies only at bootstrap.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct FoundingValue {
-    /// What it is.
     pub value: String,
-    /// How the same is changed in a cluster that runs.
+    /// Instructions for changing the setting in a running cluster.
     pub instead: String,
 }
 
@@ -97,82 +87,72 @@ impl Role {
         }
     }
 
-    /// Whether so many ready pods out of so many do what pods of this role are for.
+    /// Whether `ready` pods out of `of` keep this role available.
     const fn is_served_by(self, ready: usize, of: usize) -> bool {
         match self {
             Self::Authority => true,
             Self::Metadata => ready > of / 2,
-            // Two have to acknowledge a chunk.
+            // The write quorum is two.
             Self::Storage => ready >= 2,
         }
     }
 }
 
-/// Why a release is refused: everything that is wrong with it.
+/// The reasons for rejecting a release.
 #[derive(Debug)]
 pub struct Refusal {
-    /// Each thing that is wrong.
     pub faults: Vec<Fault>,
     namespace: String,
     /// The `upgrade.confirmed` that overrides the faults; empty if none can be overridden.
     to_confirm: BTreeSet<String>,
 }
 
-/// One thing that is wrong with a release.
+/// One reason to reject a release.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// Volumes of a cluster are there, and the Secret it was founded with is not.
+    /// A cluster's volumes exist, but the Secret that it was bootstrapped with is missing.
     SecretLost {
-        /// The Secret.
         secret: String,
-        /// The volumes' claims.
         claims: Vec<String>,
     },
-    /// Pods with data would go.
+    /// Pods that hold data would be removed.
     PodsTakenAway {
-        /// What they are.
         role: Role,
-        /// The pods.
         pods: Vec<String>,
     },
-    /// The volumes of a StatefulSet would be others, which Kubernetes does not do.
+    /// A StatefulSet's volume claim template would change, which Kubernetes does not allow.
     VolumesChanged {
-        /// The StatefulSet.
         set: String,
-        /// Claims that never had a volume: then nothing is lost with them.
+        /// Claims that were never bound, and can be deleted safely.
         waiting: Vec<String>,
     },
-    /// Claims of an earlier release wait for a volume of another storage class, and would go on waiting.
+    /// Claims of an earlier release are pending on another storage class, and would never be bound.
     ClaimsLeft {
-        /// The claims.
         claims: Vec<String>,
     },
-    /// A value is used at the founding only, and has changed.
+    /// A bootstrap-only value has changed.
     FoundingValueChanged {
-        /// The value.
         name: String,
-        /// What it was.
+        /// The recorded value.
         was: String,
-        /// What it is to be.
+        /// The new value.
         is: String,
-        /// How the same is changed in a cluster that runs.
+        /// Instructions for changing the setting in a running cluster.
         instead: String,
     },
     /// The values close registration, but it is open in the running cluster. This cannot be confirmed.
     RegistrationOpen,
     /// The values close registration, and nothing records the setting of the cluster on the existing volumes.
     RegistrationUnknown,
-    /// Pods are down, and the upgrade would stop one more than the cluster can spare.
+    /// Pods are down, and the upgrade would stop more than the cluster tolerates.
     PodsDown {
-        /// What they are.
         role: Role,
-        /// The pods.
         pods: Vec<String>,
     },
 }
 
 impl Refusal {
-    /// Whether waiting may help.
+    /// Whether all faults may clear by waiting.
     pub(crate) fn may_pass(&self) -> bool {
         self.faults.iter().all(|fault| matches!(fault, Fault::PodsDown { .. }))
     }
@@ -283,7 +263,7 @@ impl Fault {
         }
     }
 
-    /// What an administrator can confirm, so that it does not count.
+    /// The `upgrade.confirmed` subjects that override this fault.
     fn confirmations(&self) -> Vec<String> {
         match self {
             Self::FoundingValueChanged { name, is, .. } => vec![confirmation(name, is)],
@@ -300,7 +280,7 @@ fn confirmation(name: &str, value: &str) -> String {
 }
 
 impl Release {
-    /// Whether the cluster that is there stays whole.
+    /// Checks that the release is safe for the existing cluster.
     pub(crate) fn check(
         &self,
         secret: &str,
@@ -337,7 +317,7 @@ impl Release {
         Confirmations { given: &self.confirmed, used: &found.recorded.confirmed }
     }
 
-    /// The set a pod will belong to, and its place there; none if it goes.
+    /// The StatefulSet and ordinal of a pod in the new release; `None` if it would be removed.
     fn place(&self, pod: &str) -> Option<(&Set, u32)> {
         let (set, ordinal) = pod.rsplit_once('-')?;
         let ordinal = ordinal.parse().ok()?;
@@ -427,8 +407,8 @@ impl Release {
             .collect()
     }
 
-    /// A StatefulSet replaces its last pod first, whether those before it are ready or not. So pods that are down are
-    /// mended first only where they are the last ones.
+    /// Finds unready pods that make a rolling update unsafe. A StatefulSet replaces its last pod first, whether or not
+    /// the others are ready, so only trailing unready pods are fixed before a ready one is stopped.
     fn down(&self, role: Role, found: &Found) -> Option<Fault> {
         let stay: Vec<(&PodFound, &Set, u32)> = found
             .pods
@@ -437,7 +417,7 @@ impl Release {
             .filter_map(|pod| self.place(&pod.name).map(|(set, ordinal)| (pod, set, ordinal)))
             .collect();
         let ready = stay.iter().filter(|(pod, ..)| pod.is_ready).count();
-        // Where nothing works any more, an upgrade can only mend.
+        // If the role is already unavailable, an upgrade cannot make it worse.
         let serves = role.is_served_by(ready, stay.len());
         let spares_one =
             role == Role::Metadata && role.is_served_by(ready.saturating_sub(1), stay.len());
@@ -455,11 +435,11 @@ impl Release {
 }
 
 impl Volume {
-    /// Whether Kubernetes takes both for the same.
+    /// Whether Kubernetes considers the two equal.
     fn is(&self, other: &Self) -> bool {
         let same_size = match (bytes(&self.size), bytes(&other.size)) {
             (Some(one), Some(other)) => one == other,
-            // It is for Kubernetes to say.
+            // Leave an unparseable size to Kubernetes.
             _ => true,
         };
         same_size
@@ -468,7 +448,7 @@ impl Volume {
     }
 }
 
-/// A quantity that the chart takes for a volume; Kubernetes may give back `1Gi` for `1024Mi`.
+/// Parses a volume size, since Kubernetes may normalise `1024Mi` to `1Gi`.
 fn bytes(quantity: &str) -> Option<u128> {
     let end = quantity.find(|it: char| !it.is_ascii_digit()).unwrap_or(quantity.len());
     let (number, unit) = quantity.split_at(end);

@@ -1,4 +1,4 @@
-//! The Secret with which a cluster begins: made once, and never changed.
+//! The cluster's bootstrap Secret, which is created once and never changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,16 +9,12 @@ use kube::Client;
 use kube::api::{Api, PostParams};
 use zeroize::Zeroizing;
 
-/// Why a secret could not be made.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error("cannot {action} the secret {name} through the Kubernetes API")]
     Api {
-        /// What was being done.
         action: &'static str,
-        /// The secret.
         name: String,
-        /// What it says.
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
@@ -27,29 +23,27 @@ pub enum SecretError {
          delete the secret if no cluster was ever bootstrapped with it"
     )]
     Incomplete {
-        /// The secret.
         name: String,
-        /// The keys that are missing.
+        /// The missing keys, separated by commas.
         missing: String,
     },
 }
 
-/// What was found or done.
+/// The outcome of ensuring that the secrets exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ensured {
-    /// It was made now.
+    /// They were created.
     Made,
-    /// It was there already, and stays as it is.
+    /// They already existed and were left unchanged.
     Kept,
 }
 
-/// Whether there is a secret of that name.
 pub(crate) async fn exists(client: &Client, name: &str) -> Result<bool, SecretError> {
     let found = secrets(client).get_opt(name).await.map_err(refused("read", name))?;
     Ok(found.is_some())
 }
 
-/// Makes a secret if there is none of that name; one that is there is never changed.
+/// Creates the Secret if it is missing; an existing one is never changed.
 pub(crate) async fn ensure(
     client: &Client,
     name: &str,
@@ -68,14 +62,13 @@ pub(crate) async fn ensure(
             labels: Some(labels),
             ..ObjectMeta::default()
         },
-        // What was founded with it must not be lost by a slip.
         immutable: Some(false),
         data: Some(data),
         ..Secret::default()
     };
     match secrets.create(&PostParams::default(), &secret).await {
         Ok(_) => Ok(Ensured::Made),
-        // Another was quicker: that one counts.
+        // A concurrent create won, so use that Secret.
         Err(kube::Error::Api(status)) if status.code == 409 => {
             let found = secrets.get(name).await.map_err(refused("read", name))?;
             keep(name, &wanted, &found)

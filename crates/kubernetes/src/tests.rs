@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::*;
 
-/// A namespace of a Kubernetes cluster, as far as its API is asked here.
+/// A mock of the Kubernetes API for one namespace.
 #[derive(Clone, Default)]
 struct Namespace {
     claims: Vec<Value>,
@@ -18,7 +18,7 @@ struct Namespace {
     sets: Vec<Value>,
     /// The ConfigMap that outlives the release.
     kept: Option<Value>,
-    /// The answer of the running cluster.
+    /// The running cluster's registration setting.
     registration: Option<Registration>,
     secrets: Arc<Mutex<BTreeMap<String, Value>>>,
 }
@@ -32,7 +32,7 @@ fn labelled(name: &str, component: &str) -> Value {
 }
 
 impl Namespace {
-    /// Each pod with its volume: `coffer-storage-0 ready`, or another word.
+    /// Creates pods with bound claims from strings such as `coffer-storage-0 ready`; any other state means not ready.
     fn with(pods: &[&str]) -> Self {
         let mut namespace = Self::default();
         for told in pods {
@@ -56,7 +56,7 @@ impl Namespace {
         }));
     }
 
-    /// A StatefulSet that an earlier release has made.
+    /// Adds a StatefulSet from an earlier release.
     fn set(&mut self, name: &str, volume: &Value, founding: &Value) {
         let mut metadata = labelled(name, name.split('-').nth(1).unwrap());
         metadata["annotations"] = json!({ "coffer/founding": founding.to_string() });
@@ -122,13 +122,13 @@ impl Namespace {
                 self.secrets.lock().insert(name, secret.clone());
                 (201, secret)
             }
-            other => panic!("nobody asks for {other:?}"),
+            other => panic!("unexpected request {other:?}"),
         };
         let answer = Body::from(serde_json::to_vec(&answer).unwrap());
         Ok(Response::builder().status(status).body(answer).unwrap())
     }
 
-    /// What the Job does in this namespace, without patience.
+    /// Runs the hook against this namespace, without waiting for pods.
     async fn prepare(&self, release: &Release) -> Result<Ensured, PrepareError> {
         let namespace = self.clone();
         let service = tower::service_fn(move |request| namespace.clone().answer(request));
@@ -148,7 +148,7 @@ impl Namespace {
     }
 }
 
-/// What the chart would install, with so many members and storage nodes.
+/// A release with the given numbers of members and storage nodes.
 fn release(members: u32, nodes: u32) -> Release {
     let set = |name: &str, component: &str, pods: u32| {
         json!({
@@ -192,7 +192,7 @@ const ALL: [&str; 7] = [
     "coffer-storage-2 ready",
 ];
 
-/// The same pods, of which some are not ready.
+/// The standard pods, with those in `down` not ready.
 fn with_down(down: &[&str]) -> Namespace {
     let pods: Vec<String> = ALL
         .iter()
@@ -208,8 +208,7 @@ fn pods(names: &[&str]) -> Vec<String> {
     names.iter().map(|name| (*name).to_owned()).collect()
 }
 
-/// Goal: a Secret is made for a new cluster only. Method: an empty namespace, one with the volumes of a cluster, and
-/// one whose volumes were never there or are being deleted.
+/// A Secret is created only for a new cluster: in an empty namespace, or one whose claims are pending or being deleted.
 #[tokio::test]
 async fn a_lost_secret_is_not_replaced() {
     let empty = Namespace::default();
@@ -218,7 +217,7 @@ async fn a_lost_secret_is_not_replaced() {
 
     let bereft = Namespace::with(&ALL);
     let refused = bereft.prepare(&release(3, 3)).await.unwrap_err();
-    assert!(bereft.secrets.lock().is_empty(), "nothing is made");
+    assert!(bereft.secrets.lock().is_empty(), "no Secret is created");
     let told = refused.to_string();
     assert!(told.contains("coffer-secrets is missing"), "{told}");
     assert!(told.contains("kubectl -n here delete pvc data-coffer-authority-0"), "{told}");
@@ -227,12 +226,12 @@ async fn a_lost_secret_is_not_replaced() {
     begun.claim("data-coffer-storage-0", "storage", "Pending", "disks");
     begun.claim("data-coffer-metadata-0", "metadata", "Bound", "disks");
     begun.claims[1]["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
-    // What another chart calls storage is not ours.
+    // Another chart's `storage` component is ignored.
     begun.claim("data-seaweed-0", "storage", "Bound", "disks");
     assert_eq!(begun.prepare(&release(3, 3)).await.unwrap(), Ensured::Made);
 }
 
-/// Goal: no value takes pods with data away; who has said that a volume is not needed gets fewer.
+/// Scaling down is allowed only after the claims have been deleted.
 #[tokio::test]
 async fn pods_with_data_stay() {
     let mut namespace = Namespace::with(&ALL).with_secret();
@@ -244,7 +243,7 @@ async fn pods_with_data_stay() {
         taken(Role::Storage, &["coffer-storage-2"]),
     ];
     assert_eq!(namespace.faults(&release(1, 2)).await, expected);
-    // Another name for everything, or zones.
+    // A renamed StatefulSet, as with a name override or zones.
     let mut renamed = release(3, 3);
     renamed.sets[2].name = "coffer-storage-a".to_owned();
     let nodes = ["coffer-storage-0", "coffer-storage-1", "coffer-storage-2"];
@@ -255,15 +254,15 @@ async fn pods_with_data_stay() {
     assert_eq!(namespace.faults(&release(3, 2)).await, []);
 }
 
-/// Goal: an upgrade stops no pod that the cluster cannot spare, and mends what it can. Method: a StatefulSet replaces
-/// its last pod first, and waits only for those it has replaced.
+/// An upgrade must not stop a pod that the cluster needs. A StatefulSet replaces its last pod first, and waits only for
+/// the pods that it has replaced.
 #[tokio::test]
 async fn an_upgrade_waits_for_pods_that_are_down() {
     let rows: [(&[&str], &[&str]); 8] = [
         (&[], &[]),
         (&["coffer-metadata-0"], &["coffer-metadata-0"]),
         (&["coffer-metadata-1"], &["coffer-metadata-1"]),
-        // It is replaced first, so the upgrade mends it.
+        // It is replaced first, so the upgrade fixes it.
         (&["coffer-metadata-2"], &[]),
         // There is no majority to lose.
         (&["coffer-metadata-0", "coffer-metadata-1"], &[]),
@@ -285,11 +284,11 @@ async fn an_upgrade_waits_for_pods_that_are_down() {
     let mut confirmed = release(3, 3);
     confirmed.confirmed.insert("coffer-metadata-0".to_owned());
     assert_eq!(with_down(&["coffer-metadata-0"]).faults(&confirmed).await, []);
-    // Where nothing is replaced, nothing is stopped.
+    // Pods that are not replaced are not stopped.
     let mut still = release(3, 3);
     still.sets[2].is_replaced = false;
     assert_eq!(with_down(&["coffer-storage-0"]).faults(&still).await, []);
-    // Of five members two may be away.
+    // Five members tolerate two failures.
     let five: Vec<String> = (0..5)
         .map(|at| format!("coffer-metadata-{at} {}", if at == 0 { "down" } else { "ready" }))
         .collect();
@@ -297,7 +296,7 @@ async fn an_upgrade_waits_for_pods_that_are_down() {
     assert_eq!(five.faults(&release(5, 3)).await, []);
 }
 
-/// Goal: a value that would have no effect is refused, with what has one, until that is done.
+/// The rejection names the command that changes the setting, and can be confirmed.
 #[tokio::test]
 async fn a_value_of_the_founding_does_not_change_silently() {
     let mut namespace = Namespace::with(&ALL).with_secret();
@@ -315,8 +314,8 @@ async fn a_value_of_the_founding_does_not_change_silently() {
     assert_eq!(namespace.faults(&confirmed).await, []);
 }
 
-/// Goal: who corrects a storage class that does not exist is told what is in the way. Method: the claims of a first
-/// installation wait, with its StatefulSet and without.
+/// The claims of a first installation are pending, with and without their StatefulSet. The rejection names what to
+/// delete.
 #[tokio::test]
 async fn a_wrong_storage_class_can_be_corrected() {
     let mut namespace = Namespace::default().with_secret();
@@ -328,7 +327,7 @@ async fn a_wrong_storage_class_can_be_corrected() {
     namespace.set("coffer-storage", &wrong, &json!({}));
     let expected = [Fault::VolumesChanged { set: "coffer-storage".to_owned(), waiting: claims }];
     assert_eq!(namespace.faults(&release(3, 3)).await, expected);
-    // The same size in other words is no change.
+    // The same size in another unit is not a change.
     namespace.sets.clear();
     namespace.set("coffer-storage", &json!({ "class": "disks", "size": "10240Mi" }), &json!({}));
     assert_eq!(namespace.faults(&release(3, 3)).await, []);
