@@ -8,7 +8,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 
 use crate::{Opaque, SetupError};
 
-/// What a MAC is for.
+/// Domain separator for MACs.
 #[derive(Clone, Copy, Debug)]
 pub enum Purpose {
     /// A call to a member.
@@ -31,13 +31,12 @@ impl Opaque {
 }
 
 impl BackupSecret {
-    /// Derives it from a setup file.
+    /// Derives the secret from an OPAQUE setup file.
     pub fn read(setup: &Path) -> Result<Self, SetupError> {
         // The cluster matters only to logins.
         Ok(Opaque::read(setup, &ClusterId::from_bytes([0; 32]))?.backup_secret())
     }
 
-    /// The MAC of `bytes`.
     pub fn mac(&self, purpose: Purpose, bytes: &[u8]) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new_keyed(&self.0);
         let mac = hasher.update(&[purpose as u8]).update(bytes).finalize();

@@ -1,6 +1,5 @@
-//! The server half of OPAQUE (RFC 9807): ristretto255, SHA-512, 3DH. No key stretching happens here;
-//! that is the client's. Context and identifiers must be the client's, see
-//! `docs/formats/keys-and-sealing.md`.
+//! The server half of OPAQUE (RFC 9807): ristretto255, SHA-512, 3DH. Key stretching happens on the client. The context
+//! and identifiers must match the client's; see `docs/formats/keys-and-sealing.md`.
 
 mod backup;
 
@@ -24,36 +23,31 @@ pub use self::backup::{BackupSecret, Purpose};
 
 /// OPAQUE's context string.
 const CONTEXT: &[u8] = b"coffer/v1/login";
-/// What a setup file begins with: a name and a version.
+/// A setup file starts with this magic and a version byte.
 const MAGIC: &[u8; 8] = b"COFFEROP";
 const VERSION: u8 = 1;
-/// Nobody but the owner may change the file, and nobody outside the owner's group may read it. (A
-/// Kubernetes secret with an `fsGroup` is readable by that group.)
+/// Only the owner may write the file, and only the owner and group may read it. A Kubernetes Secret with an `fsGroup`
+/// is group-readable.
 const MODE_FORBIDDEN: u32 = 0o027;
-/// On a member's volume: the fingerprint of the setup it began with, in hexadecimal digits.
+/// File on a member's volume with the hexadecimal fingerprint of its original setup.
 const FINGERPRINT_FILE: &str = "login-fingerprint";
 
-/// Why the setup cannot be used.
+/// Errors from loading the OPAQUE setup.
 #[derive(Debug, thiserror::Error)]
 pub enum SetupError {
     #[error("cannot read the OPAQUE setup {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
     #[error("the OPAQUE setup {} is secret but has mode {mode:o}; set mode 0600", path.display())]
     Exposed {
-        /// The file.
         path: PathBuf,
-        /// Its mode.
         mode: u32,
     },
     #[error("{} is not an OPAQUE setup of version {VERSION}", path.display())]
     Malformed {
-        /// The file.
         path: PathBuf,
     },
     #[error(
@@ -63,54 +57,48 @@ pub enum SetupError {
         fingerprint.display()
     )]
     Replaced {
-        /// The file.
         path: PathBuf,
-        /// Where the fingerprint of the right one is.
+        /// The file with the expected fingerprint.
         fingerprint: PathBuf,
     },
     #[error("cannot use {}", path.display())]
     Fingerprint {
-        /// Its file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
 }
 
-/// What the client sent is not a message of the protocol.
+/// The client sent an invalid OPAQUE message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MalformedMessage;
 
-/// The proof does not fit the password that was registered.
+/// The client's proof does not match the registered password.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WrongPassword;
 
-/// Bytes of a credential id.
 const CREDENTIAL_BYTES: usize = 16;
-/// Bytes of OPAQUE's own record.
+/// Length of OPAQUE's registration record.
 const UPLOAD_BYTES: usize = 192;
 
-/// Tells the passwords of a user apart. The key that hardens a password is derived from the name and from this, and
-/// once the password has been changed, nobody is answered with the old key again.
+/// Distinguishes a user's successive passwords. The OPRF key is derived from the user name and this ID, so the old key
+/// is never used after a password change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct CredentialId([u8; CREDENTIAL_BYTES]);
 
 impl CredentialId {
-    /// A random ID.
     pub fn generate() -> Result<Self, getrandom::Error> {
         let mut bytes = [0; CREDENTIAL_BYTES];
         getrandom::fill(&mut bytes)?;
         Ok(Self(bytes))
     }
 
-    /// The ID as it is sent and stored.
     pub fn to_bytes(self) -> Vec<u8> {
         self.0.to_vec()
     }
 }
 
-/// A login record's credential id, and OPAQUE's record. Passwords that were set before there were ids have none.
+/// Splits a login record into its credential ID and OPAQUE's record. Records from earlier releases have no ID.
 fn split(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
     match record.split_first_chunk() {
         Some((credential, upload)) if upload.len() == UPLOAD_BYTES => {
@@ -120,16 +108,16 @@ fn split(record: &[u8]) -> (Option<CredentialId>, &[u8]) {
     }
 }
 
-/// Whether the password that a login record is of has a credential id.
+/// Whether a login record has a credential ID.
 pub fn has_credential(record: &[u8]) -> bool {
     split(record).0.is_some()
 }
 
-/// What the key that hardens a password is derived from.
+/// The identifier from which the OPRF key is derived.
 fn credential_identifier(name: &UserName, credential: Option<CredentialId>) -> Vec<u8> {
     let mut identifier = name.as_str().as_bytes().to_vec();
     if let Some(CredentialId(credential)) = credential {
-        // No name has a zero byte in it.
+        // An unambiguous separator: names contain no zero byte.
         identifier.push(0);
         identifier.extend_from_slice(&credential);
     }
@@ -144,8 +132,8 @@ impl CipherSuite for Suite {
     type Ksf = opaque_ke::ksf::Identity;
 }
 
-/// A new OPRF seed and server key, as they stand in the setup file. All members of a cluster use the
-/// same one, and it must never change: with it the passwords of all users would stop working.
+/// Generates the content of a setup file: an OPRF seed and a server key. All members share one setup. Changing it would
+/// invalidate every password.
 pub fn new_opaque_setup() -> Zeroizing<Vec<u8>> {
     let setup = ServerSetup::<Suite>::new(&mut OsRng);
     let mut bytes = Zeroizing::new(Vec::with_capacity(256));
@@ -161,7 +149,7 @@ pub struct Opaque {
     server_identifier: Vec<u8>,
 }
 
-/// A login between its two steps.
+/// Server state between the two steps of a login.
 pub struct Attempt(ServerLogin<Suite>);
 
 impl Opaque {
@@ -179,7 +167,7 @@ impl Opaque {
     fn parse(bytes: &[u8], cluster: &ClusterId) -> Option<Self> {
         let bytes = bytes.strip_prefix(MAGIC)?.strip_prefix(&[VERSION])?;
         let setup = ServerSetup::<Suite>::deserialize(bytes).ok()?;
-        // The library looks at what it needs and no further.
+        // The library ignores trailing bytes, so reject them here.
         if Zeroizing::new(setup.serialize().to_vec()).as_slice() != bytes {
             return None;
         }
@@ -187,20 +175,20 @@ impl Opaque {
         Some(Self { setup, server_identifier })
     }
 
-    /// What tells one setup from another and gives nothing away: members whose setups differ cannot
-    /// log in each other's users.
+    /// A non-secret identifier of the setup. Members with different setups cannot log in each other's users.
     pub fn fingerprint(&self) -> Hash {
         let key: &PublicKey<Ristretto255> = self.setup.keypair().public();
         Hash::of("coffer/v1/member/opaque-fingerprint", &key.serialize())
     }
 
-    /// The key by which guesses are counted: the same on all members, and known to nobody else.
+    /// The key for counting password guesses. It is the same on all members and secret to them.
     pub fn guess_key(&self) -> Hash {
         let setup = Zeroizing::new(self.setup.serialize().to_vec());
         Hash::of("coffer/v1/member/guess-key", &setup)
     }
 
-    /// Refuses a setup, read from `path`, that is not the one this volume began with.
+    /// Rejects the setup read from `path` if it differs from the one that the volume first used. Records it on first
+    /// use.
     pub fn stays_the_same(&self, path: &Path, volume: &Path) -> Result<(), SetupError> {
         let file = volume.join(FINGERPRINT_FILE);
         let own = format!("{}\n", self.fingerprint());
@@ -217,7 +205,7 @@ impl Opaque {
         }
     }
 
-    /// The answer to the first step of a registration.
+    /// Returns the response to the first step of a registration.
     pub fn registration(
         &self,
         name: &UserName,
@@ -232,8 +220,8 @@ impl Opaque {
         Ok(started.message.serialize().to_vec())
     }
 
-    /// The answer to the first step of a login. Without a record, or with one that is not a record,
-    /// the answer has the same form and no password fits it.
+    /// Returns the response to the first step of a login. If the record is missing or invalid, the response has the
+    /// same form but matches no password.
     pub fn login(
         &self,
         name: &UserName,
@@ -242,7 +230,7 @@ impl Opaque {
     ) -> Result<(Attempt, Vec<u8>), MalformedMessage> {
         let request =
             CredentialRequest::<Suite>::deserialize(message).map_err(|_| MalformedMessage)?;
-        // The record is what the client's registration ended with, kept as it came.
+        // The record is the client's final registration message, stored verbatim.
         let (credential, record) = record.map(split).unwrap_or_default();
         let id = credential_identifier(name, credential);
         let record = RegistrationUpload::<Suite>::deserialize(record).ok();
@@ -301,7 +289,7 @@ mod tests {
         }
     }
 
-    /// Goal: nobody is told that the right password is wrong because the login secrets were made anew.
+    /// A regenerated setup must be rejected at startup, or it would make correct passwords fail.
     #[test]
     fn a_volume_keeps_to_its_setup() {
         let volume = tempfile::tempdir().unwrap();
@@ -315,8 +303,8 @@ mod tests {
         own.stays_the_same(path, volume.path()).unwrap();
     }
 
-    /// Goal: an answer tells nobody whether a user exists. Method: the lengths of the answers, and
-    /// what stays the same for one name, are alike with a record, without one, and with rubbish.
+    /// Responses must not reveal whether a user exists: their length and deterministic part are the same for a valid,
+    /// missing and invalid record.
     #[test]
     fn unknown_users_get_answers_of_the_same_form() {
         use opaque_ke::{
@@ -347,9 +335,8 @@ mod tests {
         assert!(opaque.registration(&name, None, b"rubbish").is_err());
     }
 
-    /// Goal: an old password cannot be tried any more once there is another one, not even against a copy of the answers
-    /// from before. Method: what the server makes of one and the same message differs with each credential id, and it
-    /// has no use for an id that is in no record.
+    /// Each credential ID yields a different OPRF key, so an old password cannot be tested after a change, even against
+    /// recorded responses.
     #[test]
     fn each_password_has_a_key_of_its_own() {
         use opaque_ke::ClientRegistration;
