@@ -1,5 +1,5 @@
-//! Who has access where, and whether the keys there are still out of reach of who has lost it. Beside each access record
-//! stand small rows ([`VaultState`], [`AccessRow`]), so that no change has to read a long list.
+//! Access control: evaluates access lists, and checks whether a revoked user may know a key. Small index rows
+//! ([`VaultState`], [`AccessRow`]) accompany each access record, so that an op never has to read a long list.
 
 use coffer_model::access::{EVERYBODY, Member};
 use coffer_model::authorize::{AccessList, Grant, Listed, access, highest_role};
@@ -15,10 +15,11 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// Where somebody is on more lists than this, the others are left out: anybody can put anybody on a list.
+/// The maximum number of vaults returned per principal. Anyone can add any principal to a list, so the number is
+/// otherwise unbounded.
 const LISTED_MAX: usize = 10_000;
 
-/// What is looked at with each change in a shared vault; none for a home that nobody has shared as a whole.
+/// The summary that every op in a shared vault reads. `None` for a home whose root was never shared.
 pub(crate) fn shared_vault(
     tables: &impl Tables,
     vault: &InodeId,
@@ -26,7 +27,7 @@ pub(crate) fn shared_vault(
     load(tables, Table::SharedVaults, vault.as_bytes())
 }
 
-/// The access list of a home that nobody has shared as a whole.
+/// The original access list of a home whose root was never shared.
 pub(crate) fn home_as_registered(
     tables: &impl Tables,
     home: &InodeId,
@@ -34,14 +35,14 @@ pub(crate) fn home_as_registered(
     load(tables, Table::Vaults, home.as_bytes())
 }
 
-/// An access record by its hash; it stays when another one takes its place.
+/// The vault's access record. Records are stored by hash, and are kept when superseded.
 pub(crate) fn record(tables: &impl Tables, state: &VaultState) -> Result<AccessRecord, TableError> {
     let key = state.record.as_hash().as_bytes();
     load(tables, Table::AccessRecords, key)?
         .ok_or_else(|| TableError("an access record is missing".to_owned()))
 }
 
-/// Whom a home belongs to.
+/// The owner of a home.
 pub(crate) fn owner(
     tables: &impl Tables,
     home: &InodeId,
@@ -52,7 +53,7 @@ pub(crate) fn owner(
     Ok(shared_vault(tables, home)?.map(|state| state.owner))
 }
 
-/// The vaults on whose lists somebody is, up to [`LISTED_MAX`].
+/// The vaults whose access lists contain `who`, up to [`LISTED_MAX`].
 pub(crate) fn vaults_listing(
     tables: &impl Tables,
     who: &PrincipalId,
@@ -66,7 +67,7 @@ pub(crate) fn vaults_listing(
     rows.iter().map(vault).collect()
 }
 
-/// Who is on the list of a shared vault.
+/// The members of a shared vault's access list.
 pub(crate) fn members_of(
     tables: &impl Tables,
     state: &VaultState,
@@ -74,7 +75,6 @@ pub(crate) fn members_of(
     parse(Table::AccessRecords, &record(tables, state)?.row.payload)
 }
 
-/// A group by its id.
 pub(crate) fn group(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -83,7 +83,7 @@ pub(crate) fn group(
     load(tables, Table::Groups, &name)
 }
 
-/// Whether a home is somebody's own: that of the user, or of a group that they administer.
+/// Whether `who` owns the home, or administers the group that owns it.
 pub(crate) fn owns(
     tables: &impl Tables,
     who: PrincipalId,
@@ -97,7 +97,7 @@ pub(crate) fn owns(
     Ok(row.is_some_and(|row| row.role == Role::Admin) && group(tables, &owner)?.is_some())
 }
 
-/// What somebody is in a group on a list, if anything.
+/// The membership of `who` in a listed group, if any.
 pub(crate) fn place_in(
     tables: &impl Tables,
     who: PrincipalId,
@@ -106,7 +106,7 @@ pub(crate) fn place_in(
     load(tables, Table::Access, &access_key(&who, &group.home))
 }
 
-/// Everybody's place on the list of a vault. Where a user has that id, there is none.
+/// The vault's public (`EVERYBODY`) grant. `None` if a user is registered under that ID.
 pub(crate) fn everybody_on(
     tables: &impl Tables,
     vault: &InodeId,
@@ -116,14 +116,14 @@ pub(crate) fn everybody_on(
     Ok(if row.is_some() && is_a_user()?.is_none() { row } else { None })
 }
 
-/// The access lists that count at a place, as far as they concern `who`.
+/// The entries for `who` in the access lists that apply at a location.
 pub(crate) struct Lists {
     pub(crate) lists: Vec<AccessList>,
-    /// Whether one was left out because it does not count for the caller.
+    /// Whether a list was omitted because the caller's filter excluded it.
     pub(crate) is_cut: bool,
 }
 
-/// Reads the lists of a place, up to the first vault for which `counts` says no.
+/// Reads the access lists at a location, stopping at the first vault that the filter excludes.
 pub(crate) fn lists(
     tables: &impl Tables,
     who: PrincipalId,
@@ -146,7 +146,7 @@ pub(crate) fn lists(
             break;
         };
         let row: Option<AccessRow> = load(tables, Table::Access, &access_key(&who, vault))?;
-        // Only a restricted vault can be there for everybody.
+        // Only a restricted vault can be public.
         let everybody = if restricted { everybody_on(tables, vault)? } else { None };
         let own = |AccessRow { role, until, .. }| Listed { principal: who, role, until };
         let mut listed: Vec<Listed> = row.into_iter().chain(everybody).map(own).collect();
@@ -168,15 +168,15 @@ pub(crate) fn lists(
     Ok(Lists { lists, is_cut })
 }
 
-/// What somebody may see of a place.
+/// A user's read access at a location.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Reader {
     pub(crate) role: Role,
-    /// What was removed or replaced before this log entry is not for them: they did not have access then.
+    /// History removed or replaced before this log entry is hidden, because the user had no access then.
     pub(crate) since: u64,
 }
 
-/// Whether somebody may read at a place, by the lists that count now.
+/// The read access of `who` at a location under the current access lists, if any.
 pub(crate) fn reader(
     tables: &impl Tables,
     who: PrincipalId,
@@ -186,14 +186,14 @@ pub(crate) fn reader(
     Readers::at(place).find(tables, who, now)
 }
 
-/// Evaluates several users at one place, and reads what they have in common once.
+/// Evaluates several users at one location, reading shared rows only once.
 pub(crate) struct Readers<'a> {
     place: &'a Place,
-    /// For each level of the place; empty until a user needs them.
+    /// One per level of the location, loaded lazily.
     arrivals: Vec<Arrival>,
 }
 
-/// When an item came under the lists above it, and who kept its history then.
+/// When an item began to inherit its ancestors' access lists, and which readers kept its history then.
 struct Arrival {
     sequence: u64,
     continuity: Option<Continuity>,
@@ -204,7 +204,7 @@ impl<'a> Readers<'a> {
         Self { place, arrivals: Vec::new() }
     }
 
-    /// As [`reader`].
+    /// See [`reader`].
     pub(crate) fn find(
         &mut self,
         tables: &impl Tables,
@@ -256,8 +256,8 @@ impl Arrival {
     }
 }
 
-/// The log entry since which somebody has access by the list of a vault: their own place on it, or that of a group. Who has it
-/// only as everybody sees nothing that was removed or replaced.
+/// The log entry since which the vault's list has granted `who` access, directly or through a group. Public access
+/// alone shows no history.
 fn listed_since(
     tables: &impl Tables,
     who: PrincipalId,
@@ -282,7 +282,8 @@ fn listed_since(
     Ok(since.unwrap_or(u64::MAX))
 }
 
-/// The vault and epoch that a vault's root key must be sealed to: the next one above, unless only the owner has that.
+/// The vault and epoch to which a vault's root key must be encrypted: the nearest enclosing vault, unless that is an
+/// unshared home.
 pub(crate) fn parent_of(
     tables: &impl Tables,
     place: &Place,
@@ -292,14 +293,14 @@ pub(crate) fn parent_of(
     Ok(shared_vault(tables, above)?.map(|state| (*above, state.epoch)))
 }
 
-/// Whether nobody who has lost access knows the root key of the nearest vault.
+/// Whether the nearest vault's root key is unknown to every revoked user.
 pub(crate) fn is_in_force(
     tables: &impl Tables,
     place: &Place,
     state: &VaultState,
     now: LogTime,
 ) -> Result<bool, TableError> {
-    // Who has left a group knows its former key.
+    // A user who left a group knows its previous key.
     for group in &state.groups {
         let home = shared_vault(tables, &group.home)?;
         if home.is_none_or(|home| home.epoch != group.epoch) {
@@ -310,7 +311,7 @@ pub(crate) fn is_in_force(
         && state.parent == parent_of(tables, place, state.restricted)?)
 }
 
-/// The generation of the key at a place, if all keys on the way from its vault are of the latest ones.
+/// The key generation at a location, or `None` if any key on the path from its vault is wrapped with an outdated key.
 pub(crate) fn generation_at(
     tables: &impl Tables,
     place: &Place,
@@ -321,7 +322,7 @@ pub(crate) fn generation_at(
         let (generation, next) = match &level.name {
             Some(name) if place.vaults.first() != Some(&level.inode) => {
                 let row: Option<Row<EntryLeaf>> = load(tables, Table::Entries, &entry_key(name))?;
-                // The name may hold something else now.
+                // The name may have been reused for another inode.
                 let Some(row) = row.filter(|row| row.leaf.inode == level.inode) else {
                     return Ok(None);
                 };
@@ -341,7 +342,7 @@ pub(crate) fn generation_at(
     Ok(own)
 }
 
-/// The generation of the key of an inode, wherever it is.
+/// The generation of an inode's key, whether or not the inode is linked.
 pub(crate) fn key_generation(
     tables: &impl Tables,
     inode: &InodeId,
@@ -358,8 +359,8 @@ pub(crate) fn key_generation(
     Ok(last_name(tables, inode, state)?.map_or(1, |(_, row)| row.leaf.key_generation()))
 }
 
-/// Whether the key behind a name is wrapped with a former key of its directory: somebody who has lost access may know it. The
-/// root of a vault has its key elsewhere.
+/// Whether an entry's key is wrapped with a previous key of its directory, which a revoked user may know. A vault
+/// root's key is not stored in its entry.
 pub(crate) fn is_stale(
     tables: &impl Tables,
     name: &EntryKey,

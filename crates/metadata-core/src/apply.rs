@@ -1,8 +1,8 @@
-//! Applying commands: check, then change.
+//! Applies commands to the state machine: validates first, then writes.
 //!
-//! A bundle is checked as a whole (time, session, vault records), then its ops one after the other,
-//! each on an overlay of its own: an op that is refused leaves nothing behind, and one that relies
-//! on it meets a hash it did not expect and is refused too.
+//! A bundle is validated as a unit (time, session, access records). Its ops are then applied in order, each on its own
+//! overlay. A rejected op leaves no changes, so a later op that depends on it fails its compare-and-swap and is
+//! rejected too.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,29 +43,28 @@ pub(crate) mod tree;
 
 pub use system::decision_known_since;
 
-/// How many forgotten requests one bundle clears away, so that the table keeps up with its growth.
+/// Expired idempotency records removed per bundle, so that cleanup outpaces the table's growth.
 const REPEATS_CLEARED: usize = 4;
-/// For how long the answer to a request is remembered, from core version 5 on.
+/// How long a request's result is kept past its deadline, from core version 5 on.
 const ANSWERS_KEPT_MS: u64 = 60 * 60 * 1000;
 
-/// The replica cannot go on.
+/// A fatal error: the replica must stop.
 #[derive(Debug, thiserror::Error)]
 pub enum CoreError {
     #[error(transparent)]
     Store(#[from] TableError),
-    /// The group goes on to a version of the state machine that this software does not have. To go on
-    /// without it would be to come to another state than the others.
+    /// The Raft group moved to a core version that this build does not support. Continuing would make this replica
+    /// diverge.
     #[error(
         "the group has gone on to version {version} of the state machine, and this program knows versions \
          up to {CORE_VERSION_MAX}: start a newer program; nothing is lost"
     )]
     LaterVersion {
-        /// The version.
         version: u32,
     },
 }
 
-/// Why an op did not go through: it was refused, or the store failed.
+/// Why an op failed: a rejection or a store error.
 pub(crate) enum Stop {
     Refused(Rejection),
     Store(TableError),
@@ -83,7 +82,7 @@ impl From<Rejection> for Stop {
     }
 }
 
-/// Applies one command. The caller writes the overlay's changes, all or none.
+/// Applies one command. The caller must write the overlay's changes atomically.
 pub fn apply<T: Tables>(tables: &mut Overlay<T>, command: &Prepared) -> Result<Reply, CoreError> {
     match command {
         Prepared::System(SystemOp::CoreVersion { version })
@@ -104,7 +103,7 @@ pub fn apply<T: Tables>(tables: &mut Overlay<T>, command: &Prepared) -> Result<R
     }
 }
 
-/// What an op is applied in.
+/// State shared by all ops of a bundle.
 pub(crate) struct Context<'a> {
     pub(crate) cluster: ClusterId,
     pub(crate) header: &'a Header,
@@ -115,11 +114,11 @@ pub(crate) struct Context<'a> {
     pub(crate) open_registration: bool,
     /// The vaults whose access records the author relied on.
     pub(crate) cited: BTreeSet<InodeId>,
-    /// The entries of access lists that the bundle's ops have read to preserve history.
+    /// The number of access list entries that the bundle's ops have read to preserve history.
     pub(crate) list_entries_read: Cell<usize>,
 }
 
-/// The version of the state machine from which on all members understand an op; 0: all releases do.
+/// The core version that introduced an op; 0 if every release supports it.
 fn known_since(op: &Op) -> u32 {
     match op {
         Op::Register { .. }
@@ -157,12 +156,12 @@ fn apply_bundle<T: Tables>(
 ) -> Result<Reply, TableError> {
     let header = &bundle.header;
     let in_force = core_version(tables)?;
-    // Members of the release before cannot read such a bundle, and refuse it just so.
+    // Members of the previous release cannot decode such a bundle, and reject it in the same way.
     if bundle.ops.iter().any(|op| known_since(op) > in_force) {
         let text = "not all members of the cluster understand one of the ops yet".to_owned();
         return Ok(Reply::Refused(BundleRejection::Malformed(text)));
     }
-    // An answer is for the author of the request only, and what anybody can sign stays out of the log.
+    // Only a request's author may see its result, and bundles signed by unknown keys must not enter the log.
     let session = match known_author(tables, bundle)? {
         Some(session) => session,
         None => {
@@ -241,7 +240,7 @@ fn apply_bundle<T: Tables>(
         }
     }
 
-    // Nobody knows this author, and nobody will: what anybody can sign stays out of the log.
+    // The author is unregistered and stays so. Keep the bundle out of the log, since anyone could have signed it.
     if tables.get(Table::Principals, header.principal.as_bytes())?.is_none() {
         return Ok(Reply::Bundle { outcomes, revision: sequence, repeated: false });
     }
@@ -268,8 +267,8 @@ fn apply_bundle<T: Tables>(
     Ok(Reply::Bundle { outcomes, revision, repeated: false })
 }
 
-/// Requests whose not-after has passed cannot be applied again. Their answers are remembered for a while longer: whoever
-/// has lost one can ask what became of it.
+/// Removes expired idempotency records. A request cannot be applied after its `not_after`, but its result is kept a
+/// while longer for clients that lost the response.
 fn forget_repeats<T: Tables>(
     tables: &mut Overlay<T>,
     in_force: u32,
@@ -284,8 +283,8 @@ fn forget_repeats<T: Tables>(
     Ok(())
 }
 
-/// The session that signed a bundle; no session where it was an identity. Nothing where the header's key is not one of the
-/// principal: of a session of theirs, open or not, or their identity. Who is not registered yet brings the identity in the
+/// Authenticates a bundle's key. Returns `Some(Some(session))` for one of the principal's sessions, open or not,
+/// `Some(None)` for their identity key, and `None` for any other key. An unregistered user supplies the identity in the
 /// bundle.
 fn known_author(
     tables: &impl Tables,
@@ -316,7 +315,7 @@ fn known_author(
     Ok(is_theirs.then_some(None))
 }
 
-/// The session with this certificate, if it counts at `time`.
+/// The session with this certificate, if it is valid at `time`.
 pub(crate) fn open_session(
     tables: &impl Tables,
     certificate: &CertificateHash,
@@ -344,7 +343,7 @@ pub(crate) fn session_counts(
     Ok(suspension.is_none_or(|it| !it.is_suspended && it.at <= session.at.sequence))
 }
 
-/// Whether a user is or was suspended.
+/// The user's current or most recent suspension.
 pub(crate) fn suspension(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -360,7 +359,7 @@ pub(crate) fn certificate_times_fit(issued: LogTime, expires: LogTime, time: Log
         && expires <= issued.plus_ms(SESSION_MS_MAX)
 }
 
-/// The descriptor in force and the cluster's id, once there is a cluster.
+/// The current descriptor and the cluster ID. `None` before bootstrap.
 pub(crate) fn cluster(tables: &impl Tables) -> Result<Option<(Descriptor, ClusterId)>, TableError> {
     let Some(id) = load::<ClusterId>(tables, Table::Meta, meta::CLUSTER)? else { return Ok(None) };
     let Some(signed) = descriptor(tables)? else { return Ok(None) };
@@ -368,7 +367,7 @@ pub(crate) fn cluster(tables: &impl Tables) -> Result<Option<(Descriptor, Cluste
     Ok(Some((parse(Table::Descriptors, &signed.bytes)?, id)))
 }
 
-/// The signed descriptor in force, as it was proposed.
+/// The current signed descriptor, exactly as proposed.
 pub(crate) fn descriptor(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableError> {
     match load::<u64>(tables, Table::Meta, meta::DESCRIPTOR_NUMBER)? {
         None => tables.get(Table::Meta, meta::DESCRIPTOR),
@@ -376,7 +375,7 @@ pub(crate) fn descriptor(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableE
     }
 }
 
-/// The version of the state machine in force; 0 before there is a cluster.
+/// The current core version; 0 before bootstrap.
 pub(crate) fn core_version(tables: &impl Tables) -> Result<u32, TableError> {
     Ok(load(tables, Table::Meta, meta::CORE_VERSION)?.unwrap_or(0))
 }
@@ -394,8 +393,7 @@ fn append<T: Tables>(
 }
 
 impl Context<'_> {
-    /// The payload a leaf names: it must have come with the bundle, or be the one that stands
-    /// already.
+    /// The payload with this hash, taken from the bundle or from the existing row.
     pub(crate) fn payload(
         &self,
         hash: &Hash,
@@ -414,7 +412,7 @@ impl Context<'_> {
     }
 }
 
-/// Adds to what a home, and all homes, have used.
+/// Adds to a home's usage and to the cluster total.
 pub(crate) fn charge<T: Tables>(
     tables: &mut Overlay<T>,
     home: &InodeId,
@@ -424,7 +422,7 @@ pub(crate) fn charge<T: Tables>(
     add_usage(tables, Table::Meta, meta::TOTAL, more)
 }
 
-/// Takes what was removed of an inode off its usage, that of its home and the total.
+/// Subtracts freed space from the usage of the inode, its home and the cluster.
 pub(crate) fn refund<T: Tables>(
     tables: &mut Overlay<T>,
     home: &InodeId,
@@ -432,7 +430,7 @@ pub(crate) fn refund<T: Tables>(
     freed: Usage,
 ) -> Result<(), TableError> {
     let key = inode_usage_key(inode, home);
-    // What was written under core version 1 was not charged to an inode.
+    // Core version 1 did not track usage per inode.
     let Some(charged) = load::<Usage>(tables, Table::InodeUsage, &key)? else { return Ok(()) };
     let freed = Usage {
         bytes: freed.bytes.min(charged.bytes),

@@ -1,4 +1,4 @@
-//! What Raft replicates, and what comes of it.
+//! The commands that Raft replicates, and their replies.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::bundle::{Bundle, BundleRejection, Outcomes, Payloads, Submission};
@@ -10,26 +10,24 @@ use coffer_model::signing::Verified;
 /// One replicated command.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Command {
-    /// A system op.
     System(SystemOp),
-    /// A user's submission: the encoding of a [`Submission`].
+    /// An encoded [`Submission`] from a user.
     Submission(Vec<u8>),
 }
 
-/// A command after everything that needs no state was checked: decoding, limits, hashes, signature.
-/// Preparing is the dear part and can run on many threads; applying is serial.
+/// A command that has been through the stateless checks: decoding, limits, hashes and signature. Preparing is expensive
+/// and can run in parallel; applying is serial.
 #[derive(Clone, Debug)]
 pub enum Prepared {
-    /// A system op.
     System(SystemOp),
-    /// A good submission.
+    /// A verified submission.
     Submission(Box<(Verified<Bundle>, Payloads)>),
-    /// A submission that cannot be applied whatever the state.
+    /// A submission that is invalid in any state.
     Refused(BundleRejection),
 }
 
 impl Prepared {
-    /// Prepares a command for the given cluster. Pure, the same on every replica.
+    /// Runs the stateless checks. The result is the same on every replica.
     pub fn new(cluster: &ClusterId, command: Command) -> Self {
         match command {
             Command::System(op) => Self::System(op),
@@ -57,21 +55,21 @@ impl Prepared {
     }
 }
 
-/// What a command led to.
+/// The result of applying a command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
-    /// A system op was applied, or had nothing to say.
+    /// A system op was applied or ignored.
     System,
-    /// A bundle was applied now, or had been before (then this is the first answer again), or was a
-    /// newcomer's who was not let in (then nothing changed and nothing was logged).
+    /// The bundle was applied, or is a retry that gets its original result. Also returned for a rejected registration,
+    /// which changes nothing and is not logged.
     Bundle {
-        /// What became of each op.
+        /// The result of each op.
         outcomes: Outcomes,
-        /// The log sequence after it.
+        /// The log size after the bundle.
         revision: u64,
-        /// Whether this is a repeated answer.
+        /// Whether this is the stored result of an earlier attempt.
         repeated: bool,
     },
-    /// The whole bundle was refused; nothing changed and nothing was logged.
+    /// The whole bundle was rejected. Nothing changed and nothing was logged.
     Refused(BundleRejection),
 }

@@ -1,6 +1,5 @@
-//! The layout planner: pure functions from storage nodes to the first layout, and from a layout and
-//! storage nodes to the next one. The result, not the plan, is what is signed, so these functions may
-//! change between versions.
+//! The layout planner: pure functions that assign partitions to storage nodes, for a new cluster or after a change.
+//! Only the resulting layout is signed, so the algorithm may change between releases.
 
 use coffer_model::descriptor::StorageNode;
 use coffer_model::id::NodeId;
@@ -9,27 +8,26 @@ use coffer_model::layout::{Layout, LayoutError, PARTITION_BITS, REPLICAS};
 mod moves;
 mod shares;
 
-/// Plans the first layout: every node gets partitions in proportion to its weight, no partition
-/// twice, and the copies of a partition lie in as many zones as there are. With fewer nodes than
-/// [`REPLICAS`] there are as many copies as nodes.
+/// Plans the first layout. Each node gets partitions in proportion to its weight and at most one replica of each, and
+/// replicas span as many zones as possible. With fewer than [`REPLICAS`] nodes, there is one replica per node.
 pub fn first(nodes: &[StorageNode]) -> Result<Layout, LayoutError> {
     first_of(PARTITION_BITS, nodes)
 }
 
-/// The same with 2^`bits` partitions, 10 to 16 bits. Their number never changes afterwards: the more nodes
-/// there will be, the more partitions it takes for each to get its share.
+/// Like [`first`], with 2^`bits` partitions (10 to 16 bits). The count is fixed for the life of the cluster, and larger
+/// clusters need more partitions to stay balanced.
 pub fn first_of(bits: u8, nodes: &[StorageNode]) -> Result<Layout, LayoutError> {
     let mut nodes: Vec<&StorageNode> = nodes.iter().filter(|node| node.weight > 0).collect();
     nodes.sort_by_key(|node| node.id);
     let replicas = nodes.len().min(usize::from(REPLICAS));
-    // More bits than there may be are refused with the layout, not planned for.
+    // Cap the work: an excessive `bits` is rejected when the layout is built.
     let partitions = 1usize << bits.min(16);
     let ids: Vec<NodeId> = nodes.iter().map(|node| node.id).collect();
     let rows = moves::plan(&nodes, replicas, spread(&nodes, replicas, partitions));
     layout_of(1, bits, replicas, ids, rows)
 }
 
-/// Nodes for each partition, near to what they should be: [`moves::plan`] does the rest.
+/// A greedy initial assignment of nodes to partitions, which [`moves::plan`] refines.
 fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec<usize>> {
     let zones = moves::zones(nodes);
     let mut load = vec![0u64; nodes.len()];
@@ -37,10 +35,10 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
     for partition in 0..partitions {
         let mut row: Vec<usize> = Vec::with_capacity(replicas);
         for _ in 0..replicas {
-            // The least loaded node for its weight, in a zone that has no copy yet where there is one.
+            // Pick the least loaded node by weight, preferring a zone without a replica.
             let zone_used = |at: usize| row.iter().any(|used| zones[*used] == zones[at]);
             let best = (0..nodes.len()).filter(|at| !row.contains(at)).min_by(|left, right| {
-                // load/weight compared without division
+                // Compare load/weight by cross-multiplying.
                 let left_load = u128::from(load[*left]) * u128::from(nodes[*right].weight);
                 let right_load = u128::from(load[*right]) * u128::from(nodes[*left].weight);
                 let turn = |at: usize| moves::turn(partition, at);
@@ -52,7 +50,7 @@ fn spread(nodes: &[&StorageNode], replicas: usize, partitions: usize) -> Vec<Vec
             load[best] += 1;
             row.push(best);
         }
-        // Every node should come first in its share of partitions.
+        // Rotate, so that each node is first in its share of partitions.
         let shift = partition / nodes.len().max(1) % row.len().max(1);
         row.rotate_left(shift);
         rows.push(row);
@@ -74,9 +72,9 @@ fn layout_of(
     Layout::new(version, bits, replicas, nodes, table)
 }
 
-/// Plans the layout after `current`: as many copies as there can be, at most [`REPLICAS`]; each node has
-/// partitions in proportion to its weight, those of weight 0 and those that are not listed none; the
-/// copies of a partition lie in as many zones as there can be; and as few copies as possible move.
+/// Plans the layout after `current`, moving as few replicas as possible. Each partition gets up to [`REPLICAS`]
+/// replicas in as many zones as possible. Each node gets partitions in proportion to its weight, so unlisted nodes and
+/// those of weight 0 get none.
 pub fn next(current: &Layout, nodes: &[StorageNode]) -> Result<Layout, LayoutError> {
     let mut nodes: Vec<&StorageNode> = nodes.iter().filter(|node| node.weight > 0).collect();
     nodes.sort_by_key(|node| node.id);
@@ -94,16 +92,16 @@ pub fn next(current: &Layout, nodes: &[StorageNode]) -> Result<Layout, LayoutErr
     layout_of(version, current.partition_bits(), replicas, ids, rows)
 }
 
-/// What has to be copied to come from one layout to another.
+/// The data movement between two layouts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Movement {
-    /// Partitions that get a node they did not have.
+    /// Partitions that gain a new node.
     pub partitions: u32,
-    /// Such nodes, over all partitions.
+    /// New replicas, over all partitions.
     pub copies: u32,
 }
 
-/// Says what has to be copied to come from `current` to `next`.
+/// Counts the replicas that must be copied to get from `current` to `next`.
 pub fn movement(current: &Layout, next: &Layout) -> Movement {
     let mut movement = Movement::default();
     for partition in next.partitions() {

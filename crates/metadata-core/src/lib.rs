@@ -1,10 +1,9 @@
-//! The deterministic core of the metadata group: state in, state out.
+//! The deterministic metadata state machine.
 //!
-//! [`apply`] takes one replicated [`Command`] at a time and changes the tables; the same commands in
-//! the same order give the same bytes on every replica. There is no IO here beyond the small
-//! [`Tables`] trait, no clock (time comes in ticks signed by members), no randomness and no iteration
-//! over hash maps. A command's content can never panic it: what is wrong is answered with a
-//! rejection. [`query`] reads the same tables.
+//! [`apply`] applies one replicated [`Command`] at a time to the tables. The same commands in the same order produce
+//! the same bytes on every replica. There is no I/O beyond the [`Tables`] trait, no clock (time comes from ticks that
+//! members sign), no randomness and no hash map iteration. An invalid command is rejected and never causes a panic.
+//! [`query`] reads the same tables.
 
 mod access;
 pub mod apply;

@@ -1,5 +1,5 @@
-//! Reading the state: what each question of the API comes down to. Nothing here changes anything,
-//! and who may not see gets [`QueryError::Denied`].
+//! Read-only queries on the state machine, which back the API's read calls. A caller without access gets
+//! [`QueryError::Denied`].
 
 use std::cell::RefCell;
 
@@ -67,10 +67,10 @@ pub(crate) use trash::last_name;
 pub use trash::{TrashPlace, Trashed, trash};
 pub use whereabouts::{Whereabouts, whereabouts};
 
-/// The most successors of a descriptor in one answer.
+/// The most descriptors that [`successors`] returns.
 pub const SUCCESSORS_MAX: usize = 64;
 
-/// Why a question was not answered.
+/// Why a query failed.
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
     #[error(transparent)]
@@ -83,7 +83,7 @@ pub enum QueryError {
     NotADirectory,
     #[error("that moment cannot be read")]
     NoHistory {
-        /// The revision from which on any can; none while the cluster is getting ready for it.
+        /// The earliest readable revision; `None` while history is still being migrated.
         since: Option<u64>,
     },
     #[error("the content at that time was purged")]
@@ -109,12 +109,10 @@ impl From<Rejection> for QueryError {
     }
 }
 
-/// A leaf: which op set it, and the payload it names.
+/// A leaf's hash and payload, and the op that set it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundLeaf {
-    /// The op.
     pub at: OpRef,
-    /// The leaf's hash.
     pub hash: LeafHash,
     /// The detached payload.
     pub payload: Vec<u8>,
@@ -122,49 +120,46 @@ pub struct FoundLeaf {
     pub time: LogTime,
 }
 
-/// What is wanted of an inode beyond its name.
+/// Which parts of an inode to return with its entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Want {
     /// Mode, times and attributes.
     pub attrs: bool,
     /// The current version.
     pub head: bool,
-    /// Manifest pages from this slot.
+    /// The first slot for which to return manifest pages.
     pub from_slot: u64,
-    /// To this one, exclusive.
+    /// The end of the slot range, exclusive.
     pub to_slot: u64,
 }
 
-/// A name with what was wanted of its inode.
+/// An entry with the requested parts of its inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundEntry {
-    /// The name's key.
     pub key: EntryKey,
-    /// What it leads to, or led to.
+    /// The inode to which it points, or last pointed.
     pub inode: InodeId,
-    /// The name.
+    /// The entry's leaf, whose payload is the encrypted name.
     pub entry: FoundLeaf,
-    /// Attributes.
     pub attrs: Option<FoundLeaf>,
     /// The current version.
     pub head: Option<FoundLeaf>,
     /// Manifest pages, parents first.
     pub pages: Vec<Vec<u8>>,
-    /// The chunks they name in the wanted range.
+    /// The chunks in the requested slot range.
     pub chunks: Vec<ChunkId>,
-    /// How many versions the name had counted before the first of this inode; of a tombstone, before the first of whatever
-    /// gets the name next.
+    /// The name's version count before this inode. For a tombstone, the count includes this inode's versions.
     pub versions_before: u64,
-    /// The former keys of the inode, the latest first.
+    /// The inode's previous keys, newest first.
     pub former_keys: Vec<FoundKey>,
-    /// The access record that has its key, if it is the root of a vault.
+    /// For a vault root, the access record that holds its key.
     pub vault: Option<Box<FoundVault>>,
     /// In a listing of the past: whether its version or attributes of that time were purged. Such an entry is counted, not shown.
     pub is_purged: bool,
 }
 
 impl FoundEntry {
-    /// A name alone.
+    /// An entry without attributes, content or keys.
     pub(crate) fn bare(
         key: EntryKey,
         leaf: &EntryLeaf,
@@ -186,7 +181,7 @@ impl FoundEntry {
         }
     }
 
-    /// Adds what it takes to open the keys behind a leaf of the name.
+    /// Adds the access record and previous keys that are needed to decrypt the inode.
     pub(crate) fn with_keys(
         mut self,
         tables: &impl Tables,
@@ -206,24 +201,22 @@ impl FoundEntry {
 /// A version with manifest pages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundContent {
-    /// The version.
     pub head: FoundLeaf,
     /// Manifest pages, parents first.
     pub pages: Vec<Vec<u8>>,
-    /// The chunks they name in the wanted range.
+    /// The chunks in the requested slot range.
     pub chunks: Vec<ChunkId>,
 }
 
-/// What a login needs of a user.
+/// The parts of a user record that login needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LoginUser {
     /// The op that set the record.
     pub at: OpRef,
-    /// The user's id.
     pub principal: PrincipalId,
-    /// Where the user's keys are used.
+    /// Where the user's keys are unlocked.
     pub custody: Custody,
-    /// The sealed keyring.
+    /// The encrypted keyring.
     pub keyring: Vec<u8>,
     /// The OPAQUE login record.
     pub login_record: Vec<u8>,
@@ -233,7 +226,7 @@ fn found<L>(row: Row<L>) -> FoundLeaf {
     FoundLeaf { at: row.at, hash: row.hash, payload: row.payload, time: row.time }
 }
 
-/// Whose session this is, if it is open and has this key.
+/// The session's user, if the session is valid and has this key.
 pub fn session(
     tables: &impl Tables,
     certificate: &CertificateHash,
@@ -246,7 +239,7 @@ pub fn session(
         .map(|certificate| certificate.principal))
 }
 
-/// What a principal may see at a place.
+/// A principal's read access to an inode, or an error if there is none.
 fn readable(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -255,12 +248,12 @@ fn readable(
     access::reader(tables, principal, inode)
 }
 
-/// What a name leads to, or last did.
+/// The inode to which a name points, or last pointed.
 pub fn inode_of(tables: &impl Tables, name: &EntryKey) -> Result<Option<InodeId>, TableError> {
     Ok(standing(tables, name)?.map(|row| row.leaf.inode))
 }
 
-/// The home that a file or directory belongs to, and what it is. Neither ever changes.
+/// An inode's home and kind. Both are immutable.
 pub fn belongs_to(
     tables: &impl Tables,
     inode: &InodeId,
@@ -269,7 +262,7 @@ pub fn belongs_to(
     Ok(state.map(|state| (state.home, state.kind)))
 }
 
-/// Whether somebody has no access to a place that is there.
+/// Whether the inode exists and the principal may not read it.
 pub fn is_denied(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -282,7 +275,7 @@ pub fn is_denied(
     }
 }
 
-/// What the caller may see of what a name leads to; nothing where it has an access list of its own that keeps the caller out.
+/// The caller's read access to an entry's inode. `None` if the inode's own access list excludes the caller.
 fn inside(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -299,7 +292,7 @@ fn inside(
     }
 }
 
-/// Whether what a deleted name in `directory` pointed at exists and hangs, by its last name, from a home.
+/// Whether the inode of a deleted entry in `directory` still exists, and is connected to a home through its last name.
 fn is_reachable(
     tables: &impl Tables,
     directory: &InodeId,
@@ -308,7 +301,7 @@ fn is_reachable(
     let state: Option<InodeState> = load(tables, Table::Inodes, inode.as_bytes())?;
     let Some(last) = state.and_then(|state| state.parent) else { return Ok(false) };
     if last.directory == *directory {
-        // Whoever lists the directory has found the way to it.
+        // The caller has already resolved this directory.
         return Ok(true);
     }
     match any_place(tables, inode) {
@@ -318,7 +311,7 @@ fn is_reachable(
     }
 }
 
-/// Follows names downwards as far as they exist; the last step may be a tombstone.
+/// Resolves a path of name tags as far as it exists. The last step may be a tombstone.
 pub fn walk(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -343,14 +336,14 @@ pub fn walk(
                 Err(error) => return Err(error),
             }
         }
-        // Of what was removed before somebody had access, they get to know the name that they asked for.
+        // For an item removed before the caller gained access, return only the requested entry.
         let was_removed = row.ended()?.is_some_and(|ended| ended.sequence < reader.since);
         if live && is_closed || was_removed {
             want = Want::default();
         }
         let mut step = entry(tables, key, row, &want)?;
         if live && is_closed {
-            // Who is on the list there is nothing for others.
+            // Hide the access list from non-members.
             step.vault = None;
         }
         steps.push(step);
@@ -368,7 +361,7 @@ fn entry(
     want: &Want,
 ) -> Result<FoundEntry, QueryError> {
     let inode = row.leaf.inode;
-    // A moved inode is somebody else's story: only where it went may tell it.
+    // A moved inode's attributes and content are only readable at its new location.
     let gone = matches!(row.leaf.state, EntryState::Moved { .. });
     let note = row.note()?;
     let counted = note.other_end.filter(|_| row.leaf.state != EntryState::Live);
@@ -394,7 +387,7 @@ fn entry(
     Ok(found_entry)
 }
 
-/// Gives stored pages, and keeps what it gave.
+/// Reads stored manifest pages, and records each one that it returns.
 struct GivenPages<'a, T> {
     tables: &'a T,
     inode: &'a InodeId,
@@ -438,8 +431,7 @@ fn pages(
     Ok((pages.given.into_inner(), chunks))
 }
 
-/// One object by its key. Users and sessions are there for everybody who is logged in: whoever
-/// checks a signature needs them.
+/// Looks up one object. Any logged-in user may read users and sessions, which are needed to verify signatures.
 pub fn object(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -448,7 +440,7 @@ pub fn object(
     match object {
         Object::User(name) => {
             let row: Option<Row<UserLeaf>> = load(tables, Table::Users, name.as_str().as_bytes())?;
-            // The keyring is for whoever proves the password, not for whoever asks.
+            // The keyring is only released after a password login.
             Ok(row.map(|row| FoundLeaf { payload: Vec::new(), ..found(row) }))
         }
         Object::Session(hash) => {
@@ -461,7 +453,7 @@ pub fn object(
                 load(tables, Table::Groups, name.as_str().as_bytes())?;
             Ok(row.map(found))
         }
-        // Sealed keys are asked for by whoever holds the token, without a session.
+        // Encrypted session keys are fetched with a token rather than a session.
         Object::SealedSession(_) => Ok(None),
         Object::Entry(key) => {
             readable(tables, principal, &key.directory)?;
@@ -495,18 +487,17 @@ pub fn object(
     }
 }
 
-/// A session's keys as a gateway sealed them.
+/// A session's keys, as encrypted by a gateway.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SealedSession {
     /// The user's name.
     pub name: String,
-    /// The sealed keys.
     pub sealed: Vec<u8>,
-    /// Whether the session was closed or has run out.
+    /// Whether the session was closed or has expired.
     pub ended: bool,
 }
 
-/// The sealed keys of a session. They are for whoever holds the key they are sealed under.
+/// A session's encrypted keys. There is no access check: only the holder of the encryption key can use them.
 pub fn sealed_session(
     tables: &impl Tables,
     session: &CertificateHash,
@@ -557,8 +548,7 @@ fn previous_version(
     Ok(is_visible.then_some(row))
 }
 
-/// Versions of a file, newest first, below `before`; with the version to go on below, if there are
-/// more.
+/// A file's versions below `before`, newest first, and the cursor of the next page, if any.
 pub fn versions(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -590,7 +580,7 @@ pub fn versions(
     Ok((versions, None))
 }
 
-/// An op with everything that proves who signed it.
+/// An op with the proof of its signature.
 pub fn op_proof(tables: &impl Tables, at: OpRef) -> Result<OpProof, TableError> {
     let missing = || TableError(format!("op {}/{} is not in the log", at.sequence, at.index));
     let entry: LogEntry =
@@ -600,8 +590,7 @@ pub fn op_proof(tables: &impl Tables, at: OpRef) -> Result<OpProof, TableError> 
     Ok(OpProof { header, signature, index: at.index, op: logged.op, path: logged.path })
 }
 
-/// The home that pays for what the principal writes at or below `inode`. What does not exist yet
-/// cannot be asked for; ask for the directory it will be in.
+/// The home that is charged for the principal's writes at or below `inode`. For a new item, pass its parent directory.
 pub fn write_home(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -615,7 +604,6 @@ pub fn write_home(
     }
 }
 
-/// What a login needs of the user with this name.
 pub fn login_user(tables: &impl Tables, name: &UserName) -> Result<Option<LoginUser>, TableError> {
     let row: Option<Row<UserLeaf>> = load(tables, Table::Users, name.as_str().as_bytes())?;
     Ok(row.map(|row| LoginUser {
@@ -630,13 +618,12 @@ pub fn login_user(tables: &impl Tables, name: &UserName) -> Result<Option<LoginU
 /// A user or a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundPrincipal {
-    /// The name.
     pub name: String,
     /// The record, without the keyring.
     pub record: FoundLeaf,
-    /// Of a group: its home, which lists the members. Everybody may know whom they share with.
+    /// For a group, its home's access record, which lists the members. Anyone may see whom they would share with.
     pub home: Option<FoundVault>,
-    /// The records by which the user, or the founder of the group, got new keys, the oldest first.
+    /// The key rotation records of the user, or of the group's founder, oldest first.
     pub renewals: Vec<FoundLeaf>,
 }
 
@@ -649,7 +636,7 @@ fn renewals(tables: &impl Tables, who: &PrincipalId) -> Result<Vec<FoundLeaf>, T
     rows.iter().map(row).collect()
 }
 
-/// A user or a group by id.
+/// Looks up a user or group by ID.
 pub fn principal(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -660,7 +647,7 @@ pub fn principal(
     }
 }
 
-/// A user or a group by name.
+/// Looks up a user or group by name.
 pub fn principal_named(
     tables: &impl Tables,
     name: &[u8],
@@ -683,7 +670,7 @@ pub fn principal_named(
     })
 }
 
-/// What became of a request, if that is remembered.
+/// The stored result of a request, unless it has expired.
 pub fn answer_to(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -692,23 +679,23 @@ pub fn answer_to(
     load(tables, Table::Repeats, &repeat_key(&principal, request))
 }
 
-/// The version of the state machine in force; 0 before there is a cluster.
+/// The current core version; 0 before bootstrap.
 pub fn core_version(tables: &impl Tables) -> Result<u32, TableError> {
     crate::apply::core_version(tables)
 }
 
-/// How many log entries there are.
+/// The number of log entries.
 pub fn revision(tables: &impl Tables) -> Result<u64, TableError> {
     Ok(frontier(tables)?.size())
 }
 
-/// The hash of an entry's leaf in the log; none where the log does not go so far.
+/// The Merkle leaf hash of a log entry; `None` beyond the end of the log.
 pub fn log_leaf(tables: &impl Tables, sequence: u64) -> Result<Option<[u8; 32]>, TableError> {
     let entry: Option<LogEntry> = load(tables, Table::Log, &sequence.to_be_bytes())?;
     Ok(entry.map(|entry| entry.leaf()))
 }
 
-/// The entry that ends the first `size` entries of the log, if it is a bundle.
+/// The log entry at position `size - 1`, if it is a bundle.
 pub fn logged(tables: &impl Tables, size: u64) -> Result<Option<Logged>, TableError> {
     let Some(sequence) = size.checked_sub(1) else { return Ok(None) };
     let entry: Option<LogEntry> = load(tables, Table::Log, &sequence.to_be_bytes())?;
@@ -729,7 +716,7 @@ pub fn log_head(tables: &impl Tables) -> Result<LogHead, TableError> {
     })
 }
 
-/// The root of the log.
+/// The log's Merkle root.
 pub fn log_root(tables: &impl Tables) -> Result<[u8; 32], TableError> {
     Ok(frontier(tables)?.root())
 }
@@ -738,7 +725,6 @@ fn frontier(tables: &impl Tables) -> Result<Frontier, TableError> {
     Ok(load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default())
 }
 
-/// Log time.
 pub fn log_time(tables: &impl Tables) -> Result<LogTime, TableError> {
     Ok(load(tables, Table::Meta, meta::TIME)?.unwrap_or(LogTime::ZERO))
 }
@@ -746,26 +732,25 @@ pub fn log_time(tables: &impl Tables) -> Result<LogTime, TableError> {
 /// A signed descriptor and a signed layout.
 pub type Genesis = (Vec<u8>, Vec<u8>);
 
-/// The first signed descriptor and the layout in force, once there is a cluster.
+/// The first signed descriptor and the current layout. `None` before bootstrap.
 pub fn genesis(tables: &impl Tables) -> Result<Option<Genesis>, TableError> {
     let descriptor = tables.get(Table::Meta, meta::DESCRIPTOR)?;
     Ok(descriptor.zip(layout(tables)?))
 }
 
-/// The signed descriptor in force.
+/// The current signed descriptor.
 pub fn descriptor(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableError> {
     crate::apply::descriptor(tables)
 }
 
-/// The signed descriptors after the one with this number, in order, at most [`SUCCESSORS_MAX`]; more
-/// come after as many.
+/// Up to [`SUCCESSORS_MAX`] signed descriptors after number `after`, in order. A full page means that more may follow.
 pub fn successors(tables: &impl Tables, after: u64) -> Result<Vec<Vec<u8>>, TableError> {
     let from = after.saturating_add(1).to_be_bytes();
     let rows = tables.scan(Table::Descriptors, &from, &[u8::MAX; 9], SUCCESSORS_MAX)?;
     Ok(rows.into_iter().map(|(_, signed)| signed).collect())
 }
 
-/// The signed layout in force.
+/// The current signed layout.
 pub fn layout(tables: &impl Tables) -> Result<Option<Vec<u8>>, TableError> {
     tables.get(Table::Meta, meta::LAYOUT)
 }
@@ -777,17 +762,16 @@ pub fn nodes(tables: &impl Tables) -> Result<Vec<NodeReport>, TableError> {
     rows.iter().map(|(_, value)| parse(Table::Nodes, value)).collect()
 }
 
-/// What all homes together have used.
+/// The total usage of all homes.
 pub fn totals(tables: &impl Tables) -> Result<Usage, TableError> {
     Ok(load(tables, Table::Meta, meta::TOTAL)?.unwrap_or_default())
 }
 
-/// What a home has used.
 pub fn usage(tables: &impl Tables, home: &InodeId) -> Result<Usage, TableError> {
     Ok(load(tables, Table::Usage, home.as_bytes())?.unwrap_or_default())
 }
 
-/// The root of the home of a user or group, if there is one of that name.
+/// The ID and home root of the user or group with this name.
 pub fn home_of(
     tables: &impl Tables,
     name: &UserName,

@@ -1,5 +1,5 @@
-//! What a recovery changes in the state. It is not a command: the restored member does it once, alone, and every other member
-//! receives the result in a snapshot. So no replica computes anything new, and the core version stays.
+//! State changes for disaster recovery. Recovery is not a replicated command: the restored member applies it once,
+//! alone, and the other members receive the result in a snapshot. It therefore needs no new core version.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::encoding::encode;
@@ -20,13 +20,12 @@ const ROWS_AT_ONCE: usize = 4096;
 pub struct Recovered {
     /// The number of its descriptor.
     pub timeline: u64,
-    /// The size of the log with that descriptor.
+    /// The log size just after that descriptor.
     pub revision: u64,
-    /// What the descriptor says.
+    /// The descriptor's recovery details.
     pub recovery: Recovery,
 }
 
-/// The latest recovery, if there was one.
 pub fn recovered(tables: &impl Tables) -> Result<Option<Recovered>, TableError> {
     load(tables, Table::Meta, meta::RECOVERY)
 }
@@ -53,7 +52,7 @@ pub fn begin_timeline<T: Tables>(
     let order_number =
         policy(tables)?.order_number.max(timeline.saturating_mul(ORDERS_PER_TIMELINE));
     tables.put(Table::Meta, meta::ORDER_NUMBER, encode(&order_number));
-    // Nodes may hold less than they had proven.
+    // Nodes may hold fewer chunks than they had proven.
     for (node, _) in tables.scan(Table::Proofs, &[], &[u8::MAX; 17], usize::MAX)? {
         tables.delete(Table::Proofs, &node);
     }

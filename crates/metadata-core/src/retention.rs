@@ -1,7 +1,7 @@
-//! Which history may be removed: by the retention period, by retention rules and by purge requests.
+//! Decides which history may be removed under the retention period, retention rules and purge requests.
 //!
-//! [`scope`] decides for one inode. The leader walks the tree with a [`Scan`] and proposes what may go, and every member
-//! decides again when it applies the proposal. Nothing that a session alone can sign makes history go sooner than one
+//! [`scope`] decides for one inode. The leader walks the tree with a [`Scan`] and proposes removals, and every member
+//! checks them again when it applies them. No op that a session alone can sign removes history sooner than one
 //! retention period later: moving an item does not bring it under a purge request, and restarts its retention period.
 
 pub(crate) mod children;

@@ -1,4 +1,4 @@
-//! The values in the tables, and how keys are built.
+//! Table schema: stored value types, key encodings and core versions.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use coffer_model::access::AccessLeaf;
@@ -15,52 +15,49 @@ use crate::tables::{Table, TableError, Tables};
 
 /// The latest version of the state machine that this software understands.
 pub const CORE_VERSION_MAX: u32 = 11;
-/// The version a new cluster begins with. A later one comes into force by an op, once every member
-/// understands it. It never changes: a member that applies the first entry of a log years later has to come
-/// to the state that those came to who applied it first.
+/// The core version of a new cluster. An op raises it once every member supports the next one. This value must never
+/// change: a member that replays the log years later has to reach the same state.
 pub const CORE_VERSION_FIRST: u32 = 2;
-/// The version that brought the changes of descriptor and layout, orders, purge and sealed sessions.
+/// Adds descriptor and layout changes, orders, purging and encrypted sessions.
 pub(crate) const CORE_VERSION_CHANGES: u32 = 2;
-/// The version that brought the replacement of a lost volume by the standing policy.
+/// Adds the replacement of a lost volume under the replacement policy.
 pub const CORE_VERSION_REPLACEMENT: u32 = 3;
-/// The version from which a chunk belongs to the file that named it first.
+/// From this version, a chunk belongs to the first file that references it.
 pub(crate) const CORE_VERSION_OWN_CHUNKS: u32 = 4;
-/// The version from which every member can log in a user whose password has a credential id of its own.
+/// From this version, every member can log in a user whose password has its own credential ID.
 pub const CORE_VERSION_CREDENTIALS: u32 = 4;
 
-/// The version from which whatever a name or attributes have held is kept.
+/// Adds the history of entries and attributes.
 pub const CORE_VERSION_HISTORY: u32 = 5;
-/// The version from which vaults can be shared, and users suspended.
+/// Adds sharing and user suspension.
 pub const CORE_VERSION_ACCESS: u32 = 6;
-/// The version from which something can be shared with everybody, and downloads of it are counted.
+/// Adds public shares and download counts.
 pub const CORE_VERSION_PUBLIC: u32 = 7;
-/// The version from which members can be revoked without a key, any key can be rotated on demand, and a user keeps the history
-/// they could see when they are put on another list.
+/// Adds revocation without the key and key rotation on demand. A user who is added to another access list keeps their
+/// visible history.
 pub const CORE_VERSION_REVOKE: u32 = 8;
-/// The version from which owners can set retention rules and request purges.
+/// Adds retention rules and purge requests.
 pub const CORE_VERSION_RETENTION: u32 = 9;
-/// The version from which members sign their answers. It changes no command.
+/// Adds signed answers. No command changes.
 pub const CORE_VERSION_SIGNED: u32 = 10;
-/// The version from which a file's history outlasts saving by rename, and stays visible to users who keep access.
+/// From this version, a file's history survives saving by rename, and stays visible to users who keep access.
 pub const CORE_VERSION_CONTINUITY: u32 = 11;
 
-/// Which op set a leaf.
+/// The position of an op in the log.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct OpRef {
     /// The bundle's sequence in the log.
     pub sequence: u64,
-    /// Which op of the bundle.
+    /// The op's index in the bundle.
     pub index: u16,
 }
 
 /// An op, and the log time at which it was applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Event {
-    /// The op.
     pub at: OpRef,
-    /// The log time.
     pub time: LogTime,
 }
 
@@ -69,14 +66,13 @@ pub struct Event {
 pub struct Row<L> {
     /// The op that set it.
     pub at: OpRef,
-    /// Its hash.
+    /// The leaf's hash.
     pub hash: LeafHash,
-    /// The leaf.
     pub leaf: L,
-    /// The detached payload it names; of a user, the keyring.
+    /// The detached payload; for a user, the keyring.
     pub payload: Vec<u8>,
-    /// Of a user the login record; of a name its [`NameNote`]; of a version or attributes whose successor was pruned, when
-    /// they were replaced ([`Event`]); else empty.
+    /// For a user, the login record. For an entry, its [`NameNote`]. For an access record, the member keys. For a
+    /// version or attributes whose successor was pruned, when they were replaced ([`Event`]). Otherwise empty.
     pub second_payload: Vec<u8>,
     /// Log time when it was set.
     pub time: LogTime,
@@ -89,15 +85,15 @@ impl<L> Row<L> {
     }
 }
 
-/// What is known of a name beyond its leaf. An empty one is not written.
+/// History metadata stored with an entry. Omitted when empty.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct NameNote {
-    /// How many versions the name had counted before it got this inode.
+    /// The name's version count before this inode.
     pub before: u64,
-    /// The other end of the time for which the name held the inode: of a tombstone the beginning, of a live leaf that was
-    /// replaced the end.
+    /// The other end of the interval in which the name pointed to the inode: the start for a tombstone, or the end for
+    /// a replaced live leaf.
     pub other_end: Option<OtherEnd>,
-    /// The op by which the name got the inode, where its key was sealed anew since. Written only if there is one.
+    /// The op that first linked the inode, if its key was rewrapped since. Only encoded when present.
     pub first: Option<OtherEnd>,
 }
 
@@ -121,21 +117,20 @@ impl NameNote {
     }
 }
 
-/// The op at one end of the time for which a name held an inode.
+/// The op at one end of the interval in which a name pointed to an inode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct OtherEnd {
-    /// The op.
     pub at: OpRef,
     /// Log time when it was applied.
     pub time: LogTime,
-    /// The leaf it gave to the name.
+    /// The hash of the entry leaf that it set.
     pub hash: LeafHash,
-    /// How many versions the inode had in the end; a directory counts as one.
+    /// The inode's final version count; 1 for a directory.
     pub versions: u64,
 }
 
 impl Row<EntryLeaf> {
-    /// What is known beyond the leaf.
+    /// Decodes the entry's history metadata.
     pub fn note(&self) -> Result<NameNote, TableError> {
         if self.second_payload.is_empty() {
             return Ok(NameNote::default());
@@ -143,14 +138,14 @@ impl Row<EntryLeaf> {
         NameNote::decode(&self.second_payload)
     }
 
-    /// The same row with another note.
+    /// Replaces the entry's history metadata.
     pub(crate) fn with_note(mut self, note: &NameNote) -> Self {
         let is_empty = *note == NameNote::default();
         self.second_payload = if is_empty { Vec::new() } else { encode(note) };
         self
     }
 
-    /// The op that took the inode away from the name; none while it has it.
+    /// The op that unlinked the inode from this name; `None` while it is live.
     pub(crate) fn ended(&self) -> Result<Option<OpRef>, TableError> {
         if self.leaf.state != EntryState::Live {
             return Ok(Some(self.at));
@@ -158,7 +153,8 @@ impl Row<EntryLeaf> {
         Ok(self.note()?.other_end.map(|end| end.at))
     }
 
-    /// The op by which the name got the inode. Of a tombstone from before core version 5 nothing is known but its own op.
+    /// The op that linked the inode under this name. For a tombstone from before core version 5, only the tombstone's
+    /// own op is known.
     pub(crate) fn began(&self) -> Result<OpRef, TableError> {
         let NameNote { other_end, first, .. } = self.note()?;
         let beginning = first.or(other_end.filter(|_| self.leaf.state != EntryState::Live));
@@ -166,10 +162,9 @@ impl Row<EntryLeaf> {
     }
 }
 
-/// What the server knows about an inode beyond its leaves.
+/// Server-side state of an inode, in addition to its signed leaves.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct InodeState {
-    /// What it is.
     pub kind: Kind,
     /// The root of the home it is charged to; never changes.
     pub home: InodeId,
@@ -177,94 +172,89 @@ pub struct InodeState {
     pub parent: Option<EntryKey>,
     /// Whether that entry is live.
     pub linked: bool,
-    /// How many live entries it has.
+    /// The number of live entries in a directory.
     pub children: u64,
-    /// Whether a vault is carved here.
+    /// Whether this is the root of a vault.
     pub vault: bool,
 }
 
-/// An inode that waits for its purge: it has lost its name, or it was never created and only partial versions were
-/// staged for it.
+/// An inode that awaits purging: it was unlinked, or was never created and only has partial versions.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct PendingPurge {
-    /// Log time when it lost its name, or when the last part was staged.
+    /// When it was unlinked, or when its last part was staged.
     pub since: LogTime,
-    /// Present once the purge has begun: the chunk row to go on at, empty for the first. From then on
-    /// nothing brings the inode back.
+    /// Set once the purge has begun: the chunk row at which to resume, empty at the start. From then on, the inode
+    /// cannot be restored.
     pub purge: Option<Vec<u8>>,
 }
 
 impl PendingPurge {
-    /// Where it stands in [`Table::Deleted`]: what has begun comes first, whatever retention becomes.
+    /// The key in [`Table::Deleted`]. Purges in progress sort first, whatever the retention period.
     pub fn deleted_key(&self, inode: &InodeId) -> Vec<u8> {
         let since = if self.purge.is_some() { LogTime::ZERO } else { self.since };
         [since.unix_ms().to_be_bytes().as_slice(), inode.as_bytes()].concat()
     }
 }
 
-/// What is looked at with each change in a vault that is shared.
+/// The summary of a shared vault that every op in it reads.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct VaultState {
-    /// Its access record.
+    /// The hash of its access record.
     pub record: LeafHash,
-    /// Whom the home belongs to.
+    /// The owner of the home.
     pub owner: PrincipalId,
     /// The generation of the root key.
     pub epoch: u32,
-    /// The vault above, with the epoch whose key opens this one.
+    /// The parent vault, and the epoch of its key that wraps this vault's key.
     pub parent: Option<(InodeId, u32)>,
-    /// Whether the lists of the vaults above do not count here.
+    /// Whether the vault does not inherit its ancestors' access lists.
     pub restricted: bool,
-    /// When the next member loses access who has the root key.
+    /// The earliest expiry among the members who have the root key.
     pub next_until: Option<LogTime>,
-    /// The log entry since which the lists that count here are what the record says: what is older may have been written by
-    /// members of another vault.
+    /// The log entry since which the vault has had its current chain of inherited access lists. Older content may have
+    /// been written by members of another vault.
     pub since: u64,
-    /// The log entry since which the lists of the vaults above count here: whoever has access by them sees nothing older that
-    /// was removed or replaced.
+    /// The log entry since which the vault has inherited its ancestors' access lists. Inherited access does not show
+    /// history removed or replaced earlier.
     pub inherits_since: u64,
     /// The groups on its list.
     pub groups: Vec<ListedGroup>,
-    /// Those on its list who have renewed their keys.
+    /// The members who have rotated their keys.
     pub renewed: Vec<PrincipalId>,
 }
 
 /// A group on the access list of a vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ListedGroup {
-    /// Which one.
     pub principal: PrincipalId,
-    /// Its home, whose access record lists who is in the group.
+    /// The group's home, whose access record lists its members.
     pub home: InodeId,
-    /// The generation of the group's key that the root key of the vault is sealed to.
+    /// The generation of the group key to which the vault's root key is encrypted.
     pub epoch: u32,
-    /// What the group may do.
     pub role: Role,
-    /// Until when.
+    /// When the grant expires.
     pub until: Option<LogTime>,
 }
 
 /// An access record with its lists.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AccessRecord {
-    /// The vault.
     pub vault: InodeId,
     /// The record; its payload is the list of members, its second payload that of their keys.
     pub row: Row<AccessLeaf>,
-    /// The op that put another one in its place.
+    /// The op that superseded it.
     pub replaced: Option<OpRef>,
 }
 
-/// What the access record of a vault says about one member.
+/// One member's grant in a vault's access record.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AccessRow {
-    /// What the member may do.
     pub role: Role,
-    /// Until when.
+    /// When the grant expires.
     pub until: Option<LogTime>,
-    /// The op by which they got access.
+    /// The op that granted access.
     pub since: OpRef,
-    /// Log time when it was applied.
+    /// The log time of that op.
     pub time: LogTime,
 }
 
@@ -277,28 +267,28 @@ pub struct Continuity {
     pub readers: Vec<(PrincipalId, u64)>,
 }
 
-/// A former key of a file or directory, as it is kept.
+/// A previous key of an inode, as stored.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct KeptKey {
-    /// The generation of the key it is sealed under.
+    /// The generation of the key that encrypts it.
     pub sealed_under: u32,
-    /// The sealed key.
+    /// The encrypted key.
     pub sealed: Vec<u8>,
 }
 
-/// That a user was suspended.
+/// A user's suspension state and session cut-off.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Suspension {
-    /// Whether it lasts.
+    /// Whether the user is currently suspended.
     pub is_suspended: bool,
-    /// No session counts that was opened before this log entry.
+    /// Sessions opened before this log entry are invalid.
     pub at: u64,
 }
 
-/// What a home has used.
+/// Storage used by a home, an inode or the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub struct Usage {
-    /// Sealed chunk bytes, page bytes and payload bytes, all versions.
+    /// Bytes of encrypted chunks, manifest pages and payloads, over all versions.
     pub bytes: u64,
     /// Inodes, deleted ones included.
     pub inodes: u64,
@@ -306,40 +296,39 @@ pub struct Usage {
     pub rows: u64,
 }
 
-/// An op in the log, with its path to the root its bundle's header names.
+/// A logged op with its Merkle inclusion proof.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct LoggedOp {
-    /// The op bytes.
+    /// The op's signed encoding.
     pub op: Vec<u8>,
-    /// The path.
+    /// The Merkle path to the root in the bundle's header.
     pub path: Vec<TreeHash>,
 }
 
-/// What became of a request.
+/// The stored result of a request, which makes retries idempotent.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Repeat {
-    /// The outcomes.
     pub outcomes: Outcomes,
-    /// The revision after it.
+    /// The log size after the request.
     pub revision: u64,
 }
 
-/// The most layouts before the one in force that can wait to be retired.
+/// The most previous layouts that can await retirement.
 pub const FORMER_LAYOUTS_MAX: usize = 8;
 
-/// The layouts by which nodes hold chunks.
+/// The current layout and the previous ones that are not yet retired.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Layouts {
-    /// As they were proposed: the one in force, then the former ones, newest first.
+    /// The signed encodings, newest first.
     pub signed: Vec<Vec<u8>>,
-    /// The same, read; never empty.
+    /// The decoded layouts, in the same order. Never empty.
     pub layouts: Vec<Layout>,
-    /// The last feed position given when the first of them came into force.
+    /// The feed position at which the current layout was activated.
     pub since: u64,
 }
 
 impl Layouts {
-    /// Reads them, once there is a cluster.
+    /// Returns `None` before bootstrap.
     pub fn load(tables: &impl Tables) -> Result<Option<Self>, TableError> {
         let Some(current) = tables.get(Table::Meta, meta::LAYOUT)? else { return Ok(None) };
         let former: Vec<Vec<u8>> =
@@ -354,17 +343,16 @@ impl Layouts {
         Ok(Some(Self { signed, layouts, since }))
     }
 
-    /// The layout in force.
     pub fn in_force(&self) -> &Layout {
         &self.layouts[0]
     }
 
-    /// Those before it that are not retired, newest first.
+    /// The previous layouts that are not yet retired, newest first.
     pub fn former(&self) -> &[Layout] {
         &self.layouts[1..]
     }
 
-    /// The feed position up to which `node` has proven its share of the layout in force.
+    /// The feed position up to which `node` has proven its share of the current layout.
     pub fn proven(&self, tables: &impl Tables, node: NodeId) -> Result<Option<u64>, TableError> {
         let proof: Option<ShareProof> = load(tables, Table::Proofs, node.as_bytes())?;
         let of_this = proof.filter(|proof| proof.layout == self.in_force().version());
@@ -374,29 +362,29 @@ impl Layouts {
 
 /// Keys of [`Table::Meta`].
 pub mod meta {
-    /// Cluster id.
+    /// The cluster ID.
     pub const CLUSTER: &[u8] = b"cluster";
     /// Encoding of the first signed descriptor.
     pub const DESCRIPTOR: &[u8] = b"descriptor";
-    /// Number of the descriptor in force; absent while that is the first one.
+    /// The current descriptor's number; absent for the first.
     pub const DESCRIPTOR_NUMBER: &[u8] = b"descriptor_number";
-    /// The signed layout in force.
+    /// The current signed layout.
     pub const LAYOUT: &[u8] = b"layout";
-    /// The signed layouts before it that are not retired, newest first; absent if there are none.
+    /// The previous signed layouts that are not yet retired, newest first; absent if there are none.
     pub const FORMER_LAYOUTS: &[u8] = b"former_layouts";
-    /// The last feed position given when the layout in force came into force; absent for the first.
+    /// The feed position at which the current layout was activated; absent for the first.
     pub const LAYOUT_SINCE: &[u8] = b"layout_since";
     /// Log time.
     pub const TIME: &[u8] = b"time";
-    /// Frontier of the log's tree; its size is the sequence.
+    /// The frontier of the log's Merkle tree. Its size is the next sequence.
     pub const FRONTIER: &[u8] = b"frontier";
-    /// The last feed position given. It never falls: a position means one row for ever.
+    /// The last assigned feed position. It never decreases, so positions are never reused.
     pub const FEED: &[u8] = b"feed";
     /// Totals over all homes.
     pub const TOTAL: &[u8] = b"total";
-    /// Number of the last order; absent: none.
+    /// The number of the last order; absent if there is none.
     pub const ORDER_NUMBER: &[u8] = b"order_number";
-    /// How long what was deleted stays, in ms; absent: as no order has said anything.
+    /// The retention period in ms; absent for the default.
     pub const RETENTION: &[u8] = b"retention";
     /// How long purge requests and changed rules wait, in ms; absent: the default.
     pub const PURGE_HOLD: &[u8] = b"purge_hold";
@@ -404,15 +392,15 @@ pub mod meta {
     pub const DEFAULT_RULE: &[u8] = b"default_rule";
     /// The log time until which no retention rule removes anything, because the clock has jumped or the default rule has changed.
     pub const RULES_PAUSED: &[u8] = b"rules_paused";
-    /// Quota of homes that have none of their own, in bytes; absent: no limit.
+    /// The default quota in bytes; absent if unlimited.
     pub const QUOTA: &[u8] = b"quota";
-    /// How many inodes exist that have lost their name.
+    /// The number of unlinked inodes that have not been purged.
     pub const DELETED: &[u8] = b"deleted";
-    /// The core version in force.
+    /// The current core version.
     pub const CORE_VERSION: &[u8] = b"core_version";
-    /// How far names that were removed before core version 5 have been taken over: table and key of the last row.
+    /// Progress of the history migration for core version 5: the table and key of the last migrated row.
     pub const TAKEN_OVER: &[u8] = b"taken_over";
-    /// The revision from which on any moment can be read; absent until all of that is taken over.
+    /// The earliest readable revision; absent until the history migration has finished.
     pub const HISTORY_SINCE: &[u8] = b"history_since";
     /// The latest recovery; absent if there was none.
     pub const RECOVERY: &[u8] = b"recovery";
@@ -428,16 +416,16 @@ pub fn entry_key(key: &EntryKey) -> Vec<u8> {
     [key.directory.as_bytes().as_slice(), key.tag.as_bytes()].concat()
 }
 
-/// The tag under which the former attributes of an inode stand in [`Table::Former`]; no name has it.
+/// The reserved tag of an inode's previous attributes in [`Table::Former`]. No name has it.
 pub const ATTRS_TAG: NameTag = NameTag::from_bytes([0; 32]);
 
-/// directory ‖ tag ‖ when the row began, inverted: the newest comes first.
+/// directory ‖ tag ‖ starting op, inverted so that the newest sorts first.
 pub fn former_key(key: &EntryKey, began: OpRef) -> Vec<u8> {
     let (sequence, index) = (!began.sequence, !began.index);
     [entry_key(key).as_slice(), &sequence.to_be_bytes(), &index.to_be_bytes()].concat()
 }
 
-/// The same for the attributes of an inode.
+/// inode ‖ [`ATTRS_TAG`] ‖ starting op, inverted.
 pub fn former_attrs_key(inode: &InodeId, began: OpRef) -> Vec<u8> {
     former_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }, began)
 }
@@ -452,12 +440,12 @@ pub fn continuity_key(inode: &InodeId) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &[0]].concat()
 }
 
-/// principal ‖ number of the renewal.
+/// principal ‖ key rotation number.
 pub fn renewal_key(who: &PrincipalId, number: u32) -> Vec<u8> {
     [who.as_bytes().as_slice(), &number.to_be_bytes()].concat()
 }
 
-/// For how long it matters that somebody has lost access: no ticket is good for longer, and no listing.
+/// How long a loss of access is remembered. No ticket or listing is valid for longer.
 pub const LOSSES_KEPT_MS: u64 = 15 * 60 * 1000;
 
 /// principal ‖ log time, inverted: the latest comes first.
@@ -470,23 +458,24 @@ pub fn download_key(inode: &InodeId, who: &PrincipalId) -> Vec<u8> {
     [inode.as_bytes().as_slice(), who.as_bytes()].concat()
 }
 
-/// inode ‖ 0 ‖ generation. The zero says that the key is one of an inode.
+/// inode ‖ 0 ‖ generation. The zero marks an inode's key.
 pub fn former_key_key(inode: &InodeId, generation: u32) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &[0], &generation.to_be_bytes()].concat()
 }
 
-/// home ‖ log time, inverted ‖ inode: what was removed last comes first.
+/// home ‖ log time, inverted ‖ inode: the latest removal sorts first.
 pub fn trash_by_home_key(home: &InodeId, since: LogTime, inode: &InodeId) -> Vec<u8> {
     let time = (!since.unix_ms()).to_be_bytes();
     [home.as_bytes().as_slice(), &time, inode.as_bytes()].concat()
 }
 
-/// inode ‖ when a name of it began ‖ that name. What was renamed before core version 5 had two names of one beginning.
+/// inode ‖ starting op ‖ name. The name is needed because an inode renamed before core version 5 has two names with the
+/// same starting op.
 pub fn left_name_key(inode: &InodeId, began: OpRef, name: &EntryKey) -> Vec<u8> {
     [inode.as_bytes().as_slice(), &op_key(began), &entry_key(name)].concat()
 }
 
-/// When the name in such a key began, and which it is.
+/// Parses a [`left_name_key`] into its starting op and name.
 pub(crate) fn left_name(key: &[u8]) -> Result<(OpRef, EntryKey), TableError> {
     let parts = key.get(16..).and_then(|rest| rest.split_first_chunk::<8>());
     let parts = parts.and_then(|(sequence, rest)| {
@@ -547,8 +536,7 @@ pub fn after_prefix(prefix: &[u8]) -> Vec<u8> {
     vec![u8::MAX; prefix.len() + 64]
 }
 
-/// Reads a value of ours. Bytes that do not decode were not written by this software: the store is
-/// damaged and the replica cannot go on.
+/// Reads and decodes a value. A decoding failure means that the store is corrupt, which is fatal to the replica.
 pub fn load<V: BorshDeserialize>(
     tables: &impl Tables,
     table: Table,
@@ -558,7 +546,7 @@ pub fn load<V: BorshDeserialize>(
     parse(table, &bytes).map(Some)
 }
 
-/// Decodes a value of ours.
+/// Decodes a stored value.
 pub fn parse<V: BorshDeserialize>(table: Table, bytes: &[u8]) -> Result<V, TableError> {
     decode(table.name(), bytes).map_err(|error| TableError(error.to_string()))
 }

@@ -1,5 +1,5 @@
-//! Where the state lives: ordered tables of bytes. RocksDB in production, a `BTreeMap` in tests. The
-//! state is never whole in memory.
+//! The storage abstraction: ordered key-value tables, backed by RocksDB in production and a `BTreeMap` in tests. The
+//! state is never loaded into memory in full.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ pub enum Table {
     Meta = 0,
     /// inode → [`crate::state::InodeState`].
     Inodes = 1,
-    /// directory ‖ tag → row of an entry, with its sealed name.
+    /// directory ‖ tag → row of an entry, with its encrypted name.
     Entries = 2,
     /// directory ‖ inode → row of the entry that last pointed at a replaced inode.
     Trash = 3,
     /// inode → row of the current version, with its payload.
     Heads = 4,
-    /// inode ‖ version (big-endian) → row of a former version.
+    /// inode ‖ version (big-endian) → row of a previous version.
     Versions = 5,
     /// inode → row of the attributes.
     Attrs = 6,
     /// inode → row of a vault.
     Vaults = 7,
-    /// hash of the leaf that a vault holds now → inode.
+    /// hash of a vault's current leaf → inode.
     VaultHashes = 8,
     /// user name → row of a user.
     Users = 9,
@@ -35,24 +35,24 @@ pub enum Table {
     Staged = 12,
     /// inode ‖ page hash → manifest page.
     Pages = 13,
-    /// chunk ‖ position (big-endian) → the row that a commit made for it. The first bits of a chunk
-    /// id are its partition, so a partition is one range.
+    /// chunk ‖ position (big-endian) → committed chunk reference. A chunk ID starts with its partition, so a partition
+    /// is one key range.
     Rows = 14,
-    /// position (big-endian) → the same row, in order of commit.
+    /// position (big-endian) → committed chunk reference, in commit order.
     Feed = 15,
     /// sequence (big-endian) → log entry.
     Log = 16,
     /// sequence ‖ op number (big-endian) → op bytes and path.
     LogOps = 17,
-    /// principal ‖ request → what became of it.
+    /// principal ‖ request → the request's result, for idempotent retries.
     Repeats = 18,
-    /// not-after (big-endian) ‖ principal ‖ request → nothing.
+    /// not-after (big-endian) ‖ principal ‖ request → nothing: the expiry index of [`Table::Repeats`].
     RepeatsByTime = 19,
     /// home → usage.
     Usage = 20,
     /// storage node → its last report.
     Nodes = 21,
-    /// certificate hash → row of a session's sealed keys.
+    /// certificate hash → row of a session's encrypted keys.
     SealedSessions = 22,
     /// number (big-endian) → a signed descriptor after the first.
     Descriptors = 23,
@@ -60,44 +60,43 @@ pub enum Table {
     Proofs = 24,
     /// home → its own quota in bytes.
     Quotas = 25,
-    /// invite → until when it counts.
+    /// invite → expiry time.
     Invites = 26,
-    /// log time (big-endian) ‖ inode → nothing: what waits for its purge, in that order.
+    /// log time (big-endian) ‖ inode → nothing: the purge queue.
     Deleted = 27,
-    /// inode ‖ home → what the inode has charged the home.
+    /// inode ‖ home → usage that the inode has charged to the home.
     InodeUsage = 28,
-    /// inode → [`crate::state::PendingPurge`]: since when it has no name.
+    /// inode → [`crate::state::PendingPurge`].
     PendingPurge = 29,
-    /// directory ‖ tag → row of the tombstone of a name that holds nothing now. Before core version 5 such a row stands
-    /// in [`Table::Entries`].
+    /// directory ‖ tag → tombstone of an unused name. Before core version 5, tombstones are in [`Table::Entries`].
     Removed = 30,
-    /// [`crate::state::former_key`] → row of a name or of attributes that was replaced.
+    /// [`crate::state::former_key`] → row of a superseded entry or attributes.
     Former = 31,
-    /// home ‖ log time, inverted ‖ inode → when the name began that the inode lost last ([`crate::state::OpRef`]).
+    /// home ‖ log time, inverted ‖ inode → the op that gave the inode its last name ([`crate::state::OpRef`]).
     TrashByHome = 32,
-    /// inode ‖ when a name of it began ‖ that name → nothing: names that the inode has left since.
+    /// inode ‖ starting op ‖ name → nothing: the inode's previous names.
     LeftNames = 33,
     /// vault → [`crate::state::VaultState`], once it is shared.
     SharedVaults = 34,
     /// access leaf hash → [`crate::state::AccessRecord`]. Nothing is ever removed here.
     AccessRecords = 35,
-    /// principal ‖ vault → [`crate::state::AccessRow`]: who is on the list of which vault.
+    /// principal ‖ vault → [`crate::state::AccessRow`]: the index of access list members.
     Access = 36,
-    /// inode ‖ 0 ‖ generation (big-endian) → [`crate::state::KeptKey`]: a former key of the inode.
+    /// inode ‖ 0 ‖ generation (big-endian) → [`crate::state::KeptKey`]: a previous key of the inode.
     FormerKeys = 37,
-    /// inode → how many restricted vaults are live at it or below it; absent: none.
+    /// inode → number of live restricted vaults at or below it; absent if zero.
     Restricted = 38,
     /// principal → [`crate::state::Suspension`].
     Suspended = 39,
-    /// inode → the log sequence at which it came into its vault from another one; inode ‖ 0 → [`crate::state::Continuity`].
+    /// inode → the log sequence at which it was moved in from another vault; inode ‖ 0 → [`crate::state::Continuity`].
     Adopted = 40,
     /// name of a group → row; its second payload is empty.
     Groups = 41,
-    /// principal ‖ log time, inverted → nothing: from when on somebody can open less than before.
+    /// principal ‖ log time, inverted → nothing: when the principal loses some access.
     Losses = 42,
-    /// principal ‖ number (big-endian) → row of the user record by which that user got new keys, without its payloads.
+    /// principal ‖ number (big-endian) → row of the user record that rotated the user's keys, without its payloads.
     Renewals = 43,
-    /// inode ‖ principal → nothing: a user who has fetched something that is published; under the inode alone how many have.
+    /// inode ‖ principal → nothing: a user who has downloaded a published item; inode → the number of such users.
     Downloads = 44,
     /// Purge requests and retention rules; see [`crate::retention`] for the keys.
     Rules = 45,
@@ -211,7 +210,7 @@ impl Table {
     }
 }
 
-/// The store could not be read; the replica cannot go on.
+/// The store could not be read. This is fatal to the replica.
 #[derive(Debug, thiserror::Error)]
 #[error("the metadata store failed: {0}")]
 pub struct TableError(pub String);
@@ -219,9 +218,8 @@ pub struct TableError(pub String);
 /// Keys and values, ascending by key.
 pub type Rows = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Reading tables. A snapshot of a database, or a database nobody writes to meanwhile.
+/// Read access to a consistent view of the tables: a snapshot, or a database without concurrent writers.
 pub trait Tables {
-    /// The value under `key`.
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, TableError>;
 
     /// Keys and values from `from` (inclusive) to `to` (exclusive), ascending, at most `limit`.
@@ -238,10 +236,10 @@ impl<T: Tables + ?Sized> Tables for &T {
     }
 }
 
-/// Pending changes: table and key → value, or none for a removal.
+/// Pending changes: (table, key) → value, or `None` for a deletion.
 pub type Changes = BTreeMap<(Table, Vec<u8>), Option<Vec<u8>>>;
 
-/// Tables with changes on top that are not written yet. What is dropped never happened.
+/// Uncommitted changes layered over other tables. Dropping the overlay discards them.
 #[derive(Debug)]
 pub struct Overlay<T> {
     below: T,
@@ -249,27 +247,23 @@ pub struct Overlay<T> {
 }
 
 impl<T: Tables> Overlay<T> {
-    /// Nothing changed yet.
     pub fn new(below: T) -> Self {
         Self { below, changes: Changes::new() }
     }
 
-    /// Sets a value.
     pub fn put(&mut self, table: Table, key: &[u8], value: Vec<u8>) {
         self.changes.insert((table, key.to_vec()), Some(value));
     }
 
-    /// Removes a value.
     pub fn delete(&mut self, table: Table, key: &[u8]) {
         self.changes.insert((table, key.to_vec()), None);
     }
 
-    /// Takes the changes out.
     pub fn into_changes(self) -> Changes {
         self.changes
     }
 
-    /// Takes over the changes of an overlay that was made on this one.
+    /// Merges the changes of a nested overlay.
     pub fn merge(&mut self, changes: Changes) {
         self.changes.extend(changes);
     }
@@ -289,7 +283,7 @@ impl<T: Tables> Tables for Overlay<T> {
         }
         let changed: Vec<_> =
             self.changes.range((table, from.to_vec())..(table, to.to_vec())).collect();
-        // Each removal can hide one row below.
+        // Each deletion can hide one underlying row.
         let mut rows: BTreeMap<Vec<u8>, Vec<u8>> = self
             .below
             .scan(table, from, to, limit.saturating_add(changed.len()))?
@@ -310,7 +304,7 @@ impl<T: Tables> Tables for Overlay<T> {
 pub struct MemoryTables(BTreeMap<(Table, Vec<u8>), Vec<u8>>);
 
 impl MemoryTables {
-    /// Writes changes.
+    /// Applies a batch of changes.
     pub fn write(&mut self, changes: Changes) {
         for (key, value) in changes {
             match value {

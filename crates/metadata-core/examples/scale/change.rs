@@ -1,4 +1,4 @@
-//! One change of a cluster, planned by the real planner: what it moves, and how even it leaves the nodes.
+//! Plans one cluster change with the real layout planner, and measures data movement and balance.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -10,15 +10,15 @@ use coffer_model::layout::Layout;
 
 use crate::fleet::{Fleet, ideal, loads, zones_by_node};
 
-/// What happens to a cluster.
+/// A change to the set of storage nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Event {
     Nothing,
-    /// A node comes.
+    /// One node joins.
     Join,
-    /// A node goes.
+    /// One node leaves.
     Leave,
-    /// All nodes of a zone go.
+    /// All nodes of one zone are lost.
     ZoneLoss,
 }
 
@@ -44,7 +44,7 @@ impl Event {
     }
 }
 
-/// A layout with the nodes it is for.
+/// A planned layout, its nodes and the planning time.
 pub(crate) struct Planned {
     pub(crate) nodes: Vec<StorageNode>,
     pub(crate) layout: Layout,
@@ -72,7 +72,7 @@ impl Planned {
         loads(&self.layout, &self.nodes).iter().sum()
     }
 
-    /// The load of the fullest node for its weight, over the mean of all.
+    /// The highest load per unit of weight, divided by the mean.
     pub(crate) fn max_over_mean(&self) -> f64 {
         let loads = loads(&self.layout, &self.nodes);
         let weight: f64 = self.nodes.iter().map(|node| f64::from(node.weight)).sum();
@@ -82,14 +82,14 @@ impl Planned {
         per_weight.fold(0.0, f64::max) / mean
     }
 
-    /// The largest load over what zones and weights ask of its node.
+    /// The highest ratio of a node's load to its ideal load.
     pub(crate) fn max_over_ideal(&self) -> f64 {
         let ideal = ideal(&self.nodes, self.partitions() as f64);
         let loads = loads(&self.layout, &self.nodes);
         loads.iter().zip(ideal).map(|(load, ideal)| *load as f64 / ideal).fold(0.0, f64::max)
     }
 
-    /// How many partitions have two copies in a zone.
+    /// The number of partitions with two replicas in one zone.
     pub(crate) fn crowded(&self) -> usize {
         let zones = zones_by_node(&self.nodes);
         let is_crowded = |partition: &_| {
@@ -99,8 +99,8 @@ impl Planned {
         self.layout.partitions().filter(is_crowded).count()
     }
 
-    /// How many copies have to move at least to come from another layout to the loads of this one: what
-    /// each node holds more than before. Zones can make it more.
+    /// A lower bound on the replicas that must move to reach this layout's loads from `before`: the sum of each node's
+    /// gain. Zone constraints can require more.
     pub(crate) fn least_moves_from(&self, before: &Self) -> u64 {
         let held = loads(&before.layout, &self.nodes);
         let holds = loads(&self.layout, &self.nodes);
@@ -111,7 +111,7 @@ impl Planned {
         u64::from(layout::movement(&before.layout, &self.layout).copies)
     }
 
-    /// The nodes that are in this layout and not in a later one.
+    /// The nodes of this layout that are missing from `after`.
     pub(crate) fn lost_to(&self, after: &Self) -> BTreeSet<NodeId> {
         let stay: BTreeSet<NodeId> = after.nodes.iter().map(|node| node.id).collect();
         self.nodes.iter().map(|node| node.id).filter(|id| !stay.contains(id)).collect()

@@ -1,4 +1,4 @@
-//! Line charts, written as SVG by hand.
+//! A minimal SVG line chart renderer.
 
 use std::fmt::Write;
 
@@ -8,16 +8,15 @@ const LEFT: f64 = 84.0;
 const RIGHT: f64 = 300.0;
 const TOP: f64 = 48.0;
 const BOTTOM: f64 = 58.0;
-/// They stay apart for who cannot tell red from green.
+/// A palette that is safe for red-green colour blindness.
 const COLOURS: [&str; 6] = ["#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9"];
 
-/// An axis from one value to another.
 pub(crate) struct Axis {
     pub(crate) label: &'static str,
     pub(crate) from: f64,
     pub(crate) to: f64,
     pub(crate) scale: Scale,
-    /// Where it is marked, and with what.
+    /// Tick positions and labels.
     pub(crate) ticks: Vec<(f64, String)>,
 }
 
@@ -28,7 +27,7 @@ pub(crate) enum Scale {
 }
 
 impl Axis {
-    /// How far along the axis a value lies, from 0 to 1.
+    /// The position of a value along the axis, from 0 to 1.
     fn place(&self, value: f64) -> f64 {
         let value = value.clamp(self.from, self.to);
         match self.scale {

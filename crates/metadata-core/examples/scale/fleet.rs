@@ -1,4 +1,4 @@
-//! Clusters to plan for: how many storage nodes, in how many zones, of what weight.
+//! Synthetic clusters, defined by node count, zone count and weights.
 
 use std::collections::BTreeMap;
 
@@ -7,12 +7,12 @@ use coffer_model::id::NodeId;
 use coffer_model::layout::{Layout, REPLICAS};
 use coffer_model::signing::PublicKey;
 
-/// How nodes and zones differ.
+/// The distribution of weights and zones.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Kind {
-    /// All nodes weigh the same, and zones have as many of them as can be.
+    /// Equal weights, with nodes spread evenly over the zones.
     Even,
-    /// Nodes weigh 1, 2 and 4, and each zone has twice as many nodes as the last.
+    /// Weights of 1, 2 and 4, and zones of unequal size.
     Mixed,
 }
 
@@ -28,7 +28,7 @@ impl Fleet {
     pub(crate) fn new(kind: Kind, count: usize, zones: usize) -> Self {
         let zone_of = |at: usize| match kind {
             Kind::Even => at % zones,
-            // Every second node goes to the first half of the zones.
+            // Every third node goes to the first half of the zones.
             Kind::Mixed if at.is_multiple_of(3) => (at / 3) % zones.div_ceil(2),
             Kind::Mixed => at % zones,
         };
@@ -47,7 +47,7 @@ impl Fleet {
         }
     }
 
-    /// One more node, of the weight and zone of the first.
+    /// The nodes plus a new one with the first node's weight and zone.
     pub(crate) fn joined(&self) -> Vec<StorageNode> {
         let mut nodes = self.nodes.clone();
         let (zone, weight) = (nodes[0].zone.clone(), nodes[0].weight);
@@ -55,21 +55,21 @@ impl Fleet {
         nodes
     }
 
-    /// Without the last node.
+    /// All nodes but the last.
     pub(crate) fn left(&self) -> Vec<StorageNode> {
         let mut nodes = self.nodes.clone();
         nodes.pop();
         nodes
     }
 
-    /// Without the nodes of the zone of the first node.
+    /// The nodes outside the first node's zone.
     pub(crate) fn without_zone(&self) -> Vec<StorageNode> {
         let zone = &self.nodes[0].zone;
         self.nodes.iter().filter(|node| node.zone != *zone).cloned().collect()
     }
 }
 
-/// The zone of each node, by number.
+/// The zone index of each node.
 pub(crate) fn zones_by_node(nodes: &[StorageNode]) -> BTreeMap<NodeId, usize> {
     let mut names: Vec<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
     names.sort_unstable();
@@ -79,7 +79,7 @@ pub(crate) fn zones_by_node(nodes: &[StorageNode]) -> BTreeMap<NodeId, usize> {
 }
 
 fn node(at: usize, zone: usize, weight: u32) -> StorageNode {
-    // Ids are random in a cluster: their order says nothing of zones or weights.
+    // Real node IDs are random, so their order must not correlate with zones or weights.
     let mixed = (at as u64).wrapping_add(1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let mut id = [0; 16];
     id[..8].copy_from_slice(&mixed.to_be_bytes());
@@ -91,7 +91,7 @@ fn node(at: usize, zone: usize, weight: u32) -> StorageNode {
     }
 }
 
-/// How many copies each of these nodes has.
+/// The number of replicas on each node.
 pub(crate) fn loads(layout: &Layout, nodes: &[StorageNode]) -> Vec<u64> {
     let mut held: BTreeMap<NodeId, u64> = BTreeMap::new();
     for partition in layout.partitions() {
@@ -102,8 +102,8 @@ pub(crate) fn loads(layout: &Layout, nodes: &[StorageNode]) -> Vec<u64> {
     nodes.iter().map(|node| held.get(&node.id).copied().unwrap_or(0)).collect()
 }
 
-/// How many copies each node would have if partitions could be split at will: by weight, but no node more
-/// than one of each partition, and no zone more than leaves the copies spread.
+/// The replicas per node if partitions were infinitely divisible: proportional to weight, with at most one replica of a
+/// partition per node, and each zone capped so that replicas stay spread.
 pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
     let zones = zones_by_node(nodes);
     let zone_count = zones.values().max().map_or(0, |last| last + 1);
@@ -112,7 +112,7 @@ pub(crate) fn ideal(nodes: &[StorageNode], partitions: f64) -> Vec<f64> {
     let mut ideal = vec![0.0; nodes.len()];
     let mut open: Vec<usize> = (0..nodes.len()).collect();
     let mut rest = copies as f64 * partitions;
-    // Who would get more than there is room for gets that, and the others share what is left.
+    // Cap each zone that would exceed its capacity, and share the remainder among the others.
     loop {
         let weight_of = |nodes_in: &[usize]| -> f64 {
             nodes_in.iter().map(|at| f64::from(nodes[*at].weight)).sum()

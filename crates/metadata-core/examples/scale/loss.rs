@@ -1,14 +1,13 @@
-//! How likely it is that a partition loses all its copies.
+//! Durability model: the probability that a partition loses all its replicas.
 //!
-//! Nodes lose their volume now and then, and so do whole zones, each independently of all others and at any
-//! time alike; what is lost is back after a fixed time. A *cut* is a smallest set of nodes and zones whose loss
-//! at the same time takes all copies of some partition. Cuts come from the actual placement: a cluster in
-//! which few triples of nodes share partitions has few of them.
+//! Nodes and zones fail independently at a constant rate, and are repaired after a fixed time. A *cut* is a minimal set
+//! of nodes and zones whose simultaneous failure loses every replica of some partition. Cuts come from the actual
+//! placement, so a cluster in which few triples of nodes share partitions has few cuts.
 //!
-//! A thing that lasts `life` on average and is away for `repair` is away a share `repair / (life + repair)` of
-//! the time, whatever its lives are like, and goes away once in `life + repair`. So a cut of independent things
-//! comes about at the rate: one of them goes while the others are away. The sum over all cuts is a little too
-//! high where cuts overlap. A test plays the same and counts, to check it.
+//! A component with mean lifetime `life` and repair time `repair` is down for a fraction `repair / (life + repair)` of
+//! the time, whatever the lifetime distribution, and fails once per `life + repair`. A cut occurs when one of its
+//! components fails while the others are down. The sum over all cuts is slightly too high where cuts overlap. A test
+//! checks the model against a Monte Carlo simulation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +16,14 @@ use coffer_model::id::NodeId;
 use crate::change::Planned;
 use crate::fleet::zones_by_node;
 
-/// What can be lost, by number.
+/// A component that can fail, by index.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) enum Part {
     Node(usize),
     Zone(usize),
 }
 
-/// How long things last and how long they are away, in hours.
+/// Mean lifetimes and repair times, in hours.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) node_life: f64,
@@ -41,26 +40,26 @@ impl Times {
         }
     }
 
-    /// How often it goes, an hour.
+    /// Failures per hour.
     fn rate(&self, part: Part) -> f64 {
         let (life, repair) = self.of(part);
         1.0 / (life + repair)
     }
 
-    /// The share of the time it is away.
+    /// The fraction of time for which the component is down.
     fn away(&self, part: Part) -> f64 {
         let (life, repair) = self.of(part);
         repair / (life + repair)
     }
 }
 
-/// Where the copies of partitions are.
+/// The nodes and zones that hold each partition's replicas.
 pub(crate) struct Placement {
     /// The zone of each node.
     zones: Vec<usize>,
-    /// The different sets of nodes that hold a partition together.
+    /// The distinct replica sets.
     pub(crate) sets: BTreeSet<Vec<usize>>,
-    /// For each pair of nodes how many partitions they hold together.
+    /// The number of partitions that each pair of nodes shares.
     shared: BTreeMap<(usize, usize), u32>,
 }
 
@@ -82,17 +81,17 @@ impl Placement {
         Self { zones: zone_of.values().copied().collect(), sets, shared }
     }
 
-    /// Everything that takes all copies of a partition, of nodes alone.
+    /// The cuts that consist of nodes only.
     pub(crate) fn node_cuts(&self) -> BTreeSet<Vec<Part>> {
         let cut = |set: &Vec<usize>| set.iter().map(|node| Part::Node(*node)).collect();
         self.sets.iter().map(cut).collect()
     }
 
-    /// The same of nodes and zones, with at least one zone.
+    /// The cuts that include at least one zone.
     pub(crate) fn zone_cuts(&self) -> BTreeSet<Vec<Part>> {
         let mut cuts = BTreeSet::new();
         for set in &self.sets {
-            // Each holder is gone by itself or with its zone.
+            // Each holder fails either alone or with its zone.
             for choice in 1..1u32 << set.len() {
                 let part = |(place, node): (usize, &usize)| match choice >> place & 1 {
                     0 => Part::Node(*node),
@@ -107,9 +106,9 @@ impl Placement {
         cuts
     }
 
-    /// How often nodes alone lose something, an hour, if what has one copy left is repaired first: then the
-    /// third has to go while what the first two share is being copied. `window` says how long that takes for
-    /// so many partitions; on average it is no longer than half of the repair.
+    /// Losses per hour from node failures, if partitions with one remaining replica are repaired first. The third node
+    /// must then fail while the partitions shared by the first two are being copied. `window` gives that duration for a
+    /// number of partitions; on average it is at most half the repair time.
     pub(crate) fn rate_fewest_first(&self, times: &Times, window: impl Fn(u32) -> f64) -> f64 {
         let (rate, away) = (times.rate(Part::Node(0)), times.away(Part::Node(0)));
         let third = |pair| rate * window(self.shared[&pair]).min(times.node_repair / 2.0);
@@ -124,7 +123,7 @@ fn pairs(set: &[usize]) -> impl Iterator<Item = (usize, usize)> + '_ {
     (0..set.len()).flat_map(later)
 }
 
-/// How often any of the cuts comes about, an hour.
+/// The rate per hour at which any of the cuts occurs.
 pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
     let last = |cut: &Vec<Part>, at: usize| {
         let others = cut.iter().enumerate().filter(|(other, _)| *other != at);
@@ -133,7 +132,7 @@ pub(crate) fn rate(cuts: &BTreeSet<Vec<Part>>, times: &Times) -> f64 {
     cuts.iter().map(|cut| (0..cut.len()).map(|at| last(cut, at)).sum::<f64>()).sum()
 }
 
-/// The probability that something that happens at a rate an hour happens in a year.
+/// Converts an hourly rate to the probability of at least one event in a year.
 pub(crate) fn in_a_year(rate: f64) -> f64 {
     -(-rate * HOURS_PER_YEAR).exp_m1()
 }

@@ -1,9 +1,8 @@
-//! How the layout planner does in clusters of 10 to 1,000 storage nodes: how even the nodes are filled, what a
-//! change moves, how long it takes to plan and to repair, and how likely a loss is. The planner is the real
-//! one; repair and loss are models, which [`repair`] and [`loss`] state.
+//! Evaluates the layout planner on clusters of 10 to 1,000 storage nodes: balance, data movement, planning time, repair
+//! time and loss probability. The planner is the real one; [`repair`] and [`loss`] are models.
 //!
-//! `cargo run --release -p coffer-metadata-core --example scale` prints tables and writes the plots and
-//! `figures.csv` of `docs/scale`. It takes some minutes and uses no network and no cluster.
+//! `cargo run --release -p coffer-metadata-core --example scale` prints tables and writes the plots and `figures.csv`
+//! of `docs/scale`. It takes a few minutes and needs no network or cluster.
 #![allow(
     clippy::print_stdout,
     clippy::cast_precision_loss,
@@ -33,20 +32,20 @@ mod repair;
 #[cfg(test)]
 mod tests;
 
-/// The most partitions there can be.
+/// The maximum number of partition bits.
 const BITS_MAX: u8 = 16;
-/// What an average node keeps.
+/// The bytes stored on an average node.
 const NODE_BYTES: f64 = 8.0 * 1024.0 * 1024.0 * 1024.0 * 1024.0;
-/// What a node takes in, and gives out, while it repairs.
+/// A node's repair bandwidth in each direction.
 const REPAIR_BYTES_PER_SECOND: f64 = 100.0 * 1024.0 * 1024.0;
-/// How long a node is silent before it is replaced or taken out, in hours.
+/// How long a node is unreachable before it is replaced or removed.
 const NOTICE_HOURS: f64 = 10.0 / 60.0;
-/// How long a node keeps its volume, in hours: all that can happen to it is in this.
+/// The mean time until a node loses its volume, from any cause.
 const NODE_LIFE_HOURS: f64 = 5.0 * HOURS_PER_YEAR;
-/// How long it takes until a zone is destroyed with all that is in it, in hours.
+/// The mean time until an entire zone is destroyed.
 const ZONE_LIFE_HOURS: f64 = 200.0 * HOURS_PER_YEAR;
 
-/// The sizes of the plots.
+/// The cluster sizes that are plotted.
 const SIZES: [usize; 5] = [10, 30, 100, 300, 1000];
 /// The number of zones in the plots.
 const ZONES: usize = 5;
@@ -56,7 +55,7 @@ fn main() -> io::Result<()> {
     println!(
         "plans: the largest load over the mean and over what zones allow; copies moved by an event\n"
     );
-    // Many partitions are for many nodes.
+    // The maximum partition count is only useful for large clusters.
     let few = (PARTITION_BITS, &[10, 100, 1000][..], &[3, 5, 10][..]);
     let many = (BITS_MAX, &[100, 1000][..], &[5][..]);
     for (bits, counts, zones) in [few, many] {
@@ -124,23 +123,23 @@ fn print_plans(fleet: &Fleet, bits: u8, csv: &mut String) {
     }
 }
 
-/// Everything of one size of cluster that the plots show.
+/// The plotted results for one cluster size.
 struct Run {
     count: usize,
     partitions: usize,
-    /// Event, share of all copies that moves, and that has to.
+    /// Per event: the fraction of replicas that move, and its lower bound.
     moves: Vec<(Event, f64, f64)>,
     even: f64,
     mixed: f64,
-    /// Nodes that the copies of one node come from.
+    /// The number of nodes from which one node's replicas are repaired.
     sources: usize,
     triples: usize,
-    /// Hours to full redundancy, the notice included.
+    /// Hours to full redundancy, including failure detection.
     node_in_place: f64,
     node_spread: f64,
     zone_in_place: f64,
     zone_spread: f64,
-    /// Losses in a year.
+    /// Annual loss probabilities.
     in_place: f64,
     in_place_fewest_first: f64,
     in_place_zones: f64,

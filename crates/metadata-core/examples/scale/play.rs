@@ -1,11 +1,11 @@
-//! Losses and repairs, played one after the other, to check what [`crate::loss`] says.
+//! A Monte Carlo simulation of failures and repairs that validates [`crate::loss`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
 use crate::loss::{Part, Times};
 
-/// Plays losses and repairs until so many cuts have come about; says how many came an hour.
+/// Simulates until `count` cuts have occurred, and returns their rate per hour.
 pub(crate) fn watch(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed: u64) -> f64 {
     let mut of_part: BTreeMap<Part, Vec<&Vec<Part>>> = BTreeMap::new();
     for cut in cuts {
@@ -14,7 +14,7 @@ pub(crate) fn watch(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed:
         }
     }
     let mut chance = Chance(seed);
-    // Losses to come. Hours are kept as whole numbers of a millionth, which have an order.
+    // Future failures. Times are integer millionths of an hour, so that they are `Ord`.
     let ticks = |hours: f64| (hours * 1e6) as u64;
     let mut losses: BinaryHeap<Reverse<(u64, Part)>> = of_part
         .keys()
@@ -36,7 +36,7 @@ pub(crate) fn watch(cuts: &BTreeSet<Vec<Part>>, times: &Times, count: u64, seed:
     0.0
 }
 
-/// Numbers as good as random, from a seed (SplitMix64).
+/// A seeded SplitMix64 generator.
 struct Chance(u64);
 
 impl Chance {
@@ -47,7 +47,7 @@ impl Chance {
         mixed ^ (mixed >> 31)
     }
 
-    /// A life that may end at any time alike.
+    /// An exponentially distributed lifetime.
     fn life(&mut self, mean: f64) -> f64 {
         let share = ((self.next() >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
         -mean * share.ln()

@@ -1,8 +1,8 @@
-//! How long it takes until every partition has all its copies again.
+//! Repair time model: how long until every partition is fully replicated again.
 //!
-//! The model: a copy is fetched from those that still have one, evenly; a node takes in and gives out at most
-//! so many bytes a second each way, at once; and all nodes work all the time. So the busiest node says how
-//! long it takes. This is what the completing loop does if nothing but the nodes' bandwidth holds it up.
+//! A replica is fetched evenly from the remaining holders. Each node has a fixed full-duplex bandwidth and is never
+//! idle, so the busiest node determines the duration. This matches replica repair when node bandwidth is the only
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use coffer_model::id::NodeId;
 
 use crate::change::Planned;
 
-/// What each node has to take in and to give out, in copies.
+/// Each node's inbound and outbound repair traffic, in replicas.
 #[derive(Debug, Default)]
 pub(crate) struct Traffic {
     into: BTreeMap<NodeId, f64>,
@@ -18,7 +18,7 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// Each lost node comes back, empty, in its own place: what the standing replacement policy does.
+    /// Each lost node is replaced by an empty one, as under the replacement policy.
     pub(crate) fn in_place(before: &Planned, lost: &BTreeSet<NodeId>) -> Self {
         let mut traffic = Self::default();
         for partition in before.layout.partitions() {
@@ -30,7 +30,7 @@ impl Traffic {
         traffic
     }
 
-    /// The nodes that are left share what is lost: what `coffer node remove` does.
+    /// The remaining nodes share the lost replicas, as after `coffer node remove`.
     pub(crate) fn spread(before: &Planned, after: &Planned) -> Self {
         let lost = before.lost_to(after);
         let mut traffic = Self::default();
@@ -56,12 +56,12 @@ impl Traffic {
         }
     }
 
-    /// How many nodes give something out.
+    /// The number of nodes that send data.
     pub(crate) fn sources(&self) -> usize {
         self.out_of.len()
     }
 
-    /// Seconds, if a copy has so many bytes and a node moves so many a second each way.
+    /// The repair time for a given replica size and node bandwidth.
     pub(crate) fn seconds(&self, copy_bytes: f64, bytes_per_second: f64) -> f64 {
         let busiest = self.into.values().chain(self.out_of.values()).copied().fold(0.0, f64::max);
         busiest * copy_bytes / bytes_per_second

@@ -1,4 +1,4 @@
-//! What has to hold of every plan, at 10 and 100 nodes, and that the models agree with what they model.
+//! Checks plan invariants at 10 and 100 nodes, and validates the repair and loss models.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const BITS: u8 = 10;
 
-/// Checks a cluster and every event of it.
+/// Checks a cluster's first plan and the plan after each event.
 fn check(kind: Kind, count: usize, zones: usize) {
     let fleet = Fleet::new(kind, count, zones);
     let first = Planned::first(&fleet, BITS);
@@ -18,7 +18,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
         if zones_left >= 3 {
             assert_eq!(plan.crowded(), 0, "{name}");
         }
-        // Zones and nodes are each rounded once.
+        // Zone and node shares are each rounded once.
         let partitions_of_lightest = fleet::ideal(&plan.nodes, plan.partitions() as f64)
             .into_iter()
             .fold(f64::MAX, f64::min);
@@ -29,7 +29,7 @@ fn check(kind: Kind, count: usize, zones: usize) {
             assert_eq!(moved, 0, "{name}");
         }
         assert!(moved >= least, "{name}");
-        // Zones ask for some more: who has room may be in a zone that has a copy already.
+        // Zone constraints force extra moves: a node with spare capacity may be in a zone that already has a replica.
         let most = if zones == 3 { least } else { least * 3 / 2 };
         assert!(moved <= most, "{name}: {moved} copies move, {least} had to");
     }
@@ -51,7 +51,7 @@ fn a_hundred_nodes() {
     }
 }
 
-/// Goal: the closed form is what it says. Method: losses are played, at a rate at which there are many.
+/// Uses a high failure rate, so that the simulation sees many losses.
 #[test]
 fn losses_come_as_often_as_the_model_says() {
     let times = Times { node_life: 200.0, node_repair: 20.0, zone_life: 500.0, zone_repair: 30.0 };
@@ -65,7 +65,7 @@ fn losses_come_as_often_as_the_model_says() {
     }
 }
 
-/// One node that comes back takes in its own share; the more nodes share it, the sooner it is done.
+/// In-place repair is limited by the replaced node; spreading it over all nodes is faster.
 #[test]
 fn repair_takes_as_long_as_the_busiest_node() {
     let fleet = Fleet::new(Kind::Even, 10, 5);

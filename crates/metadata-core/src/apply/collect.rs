@@ -19,7 +19,7 @@ use crate::tables::{Overlay, Rows, Table, TableError, Tables};
 const PENDING_PAGE: u8 = 0;
 const MARKED_PAGE: u8 = 1;
 const MARKED_CHUNK: u8 = 2;
-/// What the 64 lookups of a swept page count for in the rows of a step.
+/// The cost of a swept page's 64 lookups, in rows of the step budget.
 const LOOKUPS_PER_PAGE: usize = 8;
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
@@ -73,7 +73,7 @@ fn reach<T: Tables>(
     Ok(())
 }
 
-/// Notes that a file may have garbage.
+/// Schedules garbage collection for a file.
 pub(crate) fn schedule<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -99,7 +99,7 @@ pub(crate) fn protect<T: Tables>(
     Ok(())
 }
 
-/// Takes one step; says whether there was one to take.
+/// Runs one bounded step. Returns `false` if no collection is scheduled.
 pub(crate) fn step<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -130,7 +130,7 @@ impl<T: Tables> Step<'_, T> {
         self.rows_left = self.rows_left.saturating_sub(rows);
     }
 
-    /// Marks one pending page; says whether there was one.
+    /// Marks one pending page. Returns `false` if there is none.
     fn mark_pending(&mut self) -> Result<bool, TableError> {
         let (inode, prefix) = (self.inode, mark_key(self.inode, PENDING_PAGE, &[]));
         let pending =
@@ -165,7 +165,7 @@ impl<T: Tables> Step<'_, T> {
         Ok(true)
     }
 
-    /// Does part of the current phase; says whether the collection is finished.
+    /// Advances the current phase. Returns whether the collection has finished.
     fn advance(&mut self) -> Result<bool, TableError> {
         let inode = self.inode;
         match self.collection.phase {

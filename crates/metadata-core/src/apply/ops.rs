@@ -1,5 +1,5 @@
-//! Ops, one function each: preconditions first, in the order a reader would ask, then the changes. Here is what they share;
-//! the ops themselves stand in the modules below.
+//! Op dispatch and shared helpers. Each op is one function in a submodule, which checks its preconditions and then
+//! writes.
 
 mod account;
 mod content;
@@ -36,12 +36,12 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Table, Tables};
 
-/// What an entry costs its home beyond its payloads.
+/// The quota charged per entry, in addition to its payloads.
 pub(crate) const ENTRY_BYTES: u64 = 256;
-/// The longest sealed name: one of 255 bytes, with all that sealing adds.
+/// The maximum length of an encrypted name: 255 bytes plus encryption overhead.
 const SEALED_NAME_BYTES_MAX: usize = 288;
 
-/// Applies one op and gives the bytes it charged.
+/// Applies one op and returns the bytes charged.
 pub(crate) fn apply<T: Tables>(
     tables: &mut Overlay<T>,
     context: &Context<'_>,
@@ -94,14 +94,14 @@ struct Step<'a, 'c, T> {
     allowance: Allowance,
 }
 
-/// How much of its quota a home may use for an op to be applied that costs something.
+/// The usage limit that applies to an op that charges bytes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Allowance {
-    /// All of it.
+    /// The home's quota.
     Quota,
-    /// Twice as much: who is full can still put things in order.
+    /// Twice the quota, so that a user with a full home can still reorganise it.
     Twice,
-    /// Nobody is kept from bringing back what is there.
+    /// No limit: restoring existing data is always allowed.
     Unbounded,
 }
 
@@ -115,9 +115,9 @@ impl Allowance {
             | Op::Rekey { .. }
             | Op::Renew { .. }
             | Op::Move { from: None, .. } => Self::Unbounded,
-            // New content that comes along has no such privilege; `put_head` sees to that.
+            // `put_head` withdraws the exemption if the commit includes new content.
             Op::Commit { head, attrs: None } if head.change.leaf.restored > 0 => Self::Unbounded,
-            // A list that loses somebody has no bound; `share` sees to that.
+            // `share` lifts the limit if the change revokes access.
             Op::Rename { .. }
             | Op::SetAttrs { .. }
             | Op::Share { .. }
@@ -167,7 +167,7 @@ fn expect<L>(
 }
 
 impl<T: Tables> Step<'_, '_, T> {
-    /// A place, if the author has the role there by the access records that the bundle relies on.
+    /// Returns the location if the access records cited by the bundle give the author the `needed` role there.
     fn permitted(&self, place: Place, needed: Role) -> Result<Place, Stop> {
         let who = self.context.header.principal;
         let counts = |vault: &InodeId| self.context.cited.contains(vault);
@@ -178,19 +178,19 @@ impl<T: Tables> Step<'_, '_, T> {
         if has_role(&lists) {
             return Ok(place);
         }
-        // It may be a list that gives the role which the author did not know.
+        // The role may come from a list that the author did not cite.
         if is_cut && has_role(&access::lists(self.tables, who, &place, |_| true)?.lists) {
             return Err(Rejection::AccessChanged.into());
         }
         Err(Rejection::Denied.into())
     }
 
-    /// Where a live inode is, if the author may write there.
+    /// Locates a live inode and checks that the author may write to it.
     fn writable(&self, inode: &InodeId) -> Result<Place, Stop> {
         self.permitted(live_place(self.tables, inode, None)?, Role::Writer)
     }
 
-    /// Where a live directory is, with room for one more level, if the author may write there.
+    /// Locates a live directory, and checks write access and that a child would not exceed the depth limit.
     fn writable_directory(&self, inode: &InodeId, avoid: Option<&InodeId>) -> Result<Place, Stop> {
         directory(self.tables, inode)?;
         let place = self.permitted(live_place(self.tables, inode, avoid)?, Role::Writer)?;
@@ -200,14 +200,14 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(place)
     }
 
-    /// Where a directory is or was, if the author may write there: something is taken away from it.
+    /// Locates a live or deleted directory and checks write access, for ops that remove something from it.
     fn writable_or_deleted(&self, inode: &InodeId) -> Result<Place, Stop> {
         directory(self.tables, inode)?;
         self.permitted(any_place(self.tables, inode)?, Role::Writer)
     }
 
-    /// The generation of the key at a place, if nobody knows it who has lost access. In a home that nobody has shared as a
-    /// whole only its owner writes, and any generation is good.
+    /// The key generation at a location. Fails if a revoked user may know the key. Returns `None` in an unshared home,
+    /// where only the owner writes and any generation is accepted.
     fn key_at(&self, place: &Place) -> Result<Option<u32>, Stop> {
         let Some(vault) = access::shared_vault(self.tables, place.vault())? else {
             return Ok(None);
@@ -219,8 +219,7 @@ impl<T: Tables> Step<'_, '_, T> {
         generation.map(Some).ok_or(Stop::Refused(Rejection::KeysStale))
     }
 
-    /// Takes an id for a new inode. Partial versions that were staged for it are its own from now on,
-    /// and wait for no purge.
+    /// Claims the ID of a new inode. The inode adopts any partial versions staged for it, which cancels their purge.
     fn claim_inode(&mut self, inode: &InodeId) -> Result<(), Stop> {
         if inode_state(self.tables, inode)?.is_some()
             || pending_purge::purge_has_begun(self.tables, inode)?
@@ -231,7 +230,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// The live entry a change starts from.
+    /// The live entry that a change replaces.
     fn live_row(&self, change: &Change<EntryKey, EntryLeaf>) -> Result<Row<EntryLeaf>, Stop> {
         let row = kept::standing(self.tables, &change.key)?;
         expect(Object::Entry(change.key), row.as_ref(), change.expected)?;
@@ -239,7 +238,7 @@ impl<T: Tables> Step<'_, '_, T> {
             .ok_or(Stop::Refused(Rejection::NotFound))
     }
 
-    /// What stands under a name that must not be live.
+    /// Checks that a name is not live, and returns its tombstone, if any.
     fn free_name(
         &self,
         change: &Change<EntryKey, EntryLeaf>,
@@ -253,7 +252,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(row)
     }
 
-    /// The row of a name that an op sets.
+    /// Builds the entry row that an op writes.
     fn name_row(
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -264,7 +263,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(self.row(object, entry.expected, &entry.leaf, Leaf::Entry, name, Vec::new()))
     }
 
-    /// An inode loses its name in the directory at `place`, which it got by the op `began`.
+    /// Unlinks an inode from the directory at `place`. `began` is the op that linked it.
     fn unlink(&mut self, inode: &InodeId, place: &Place, began: OpRef) -> Result<(), Stop> {
         self.count_restricted(inode, Some(place), None)?;
         let mut state = inode_state(self.tables, inode)?.ok_or(Rejection::NotFound)?;
@@ -338,7 +337,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Charges a home for an inode. Nothing is refused for its quota that costs nothing.
+    /// Charges an inode's usage to its home. An op that adds no bytes never exceeds the quota.
     fn charge(&mut self, home: &InodeId, inode: &InodeId, more: Usage) -> Result<(), Stop> {
         self.charged = self.charged.saturating_add(more.bytes);
         charge(self.tables, home, more)?;

@@ -9,15 +9,14 @@ use coffer_model::manifest::{Page, Slot};
 use crate::state::{Usage, after_prefix, parse, row_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// The most rows that one step of a purge or a collection looks at: a step holds up everything behind it in the log.
+/// The most rows that one purge or collection step examines. A step blocks every later log entry.
 pub(crate) const STEP_ROWS_MAX: usize = 256;
 
-/// Parses a stored page.
 pub(crate) fn stored_page(inode: &InodeId, bytes: &[u8]) -> Result<Page, TableError> {
     Page::parse(bytes).map_err(|error| TableError(format!("page of {inode}: {error}")))
 }
 
-/// The chunks that a page names directly, in order.
+/// The chunks that a page references directly, sorted.
 pub(crate) fn chunks_in(page: &Page) -> BTreeSet<ChunkId> {
     let Page::Leaf(slots) = page else { return BTreeSet::new() };
     let chunk = |slot: &Slot| match slot {
@@ -30,7 +29,7 @@ pub(crate) fn chunks_in(page: &Page) -> BTreeSet<ChunkId> {
 /// The progress of removing one page.
 pub(super) struct PageRemoval {
     inode: InodeId,
-    /// The chunk row to continue at; empty for the first.
+    /// The chunk row at which to resume; empty at the start.
     pub(super) reached: Vec<u8>,
     pub(super) rows_left: usize,
     pub(super) freed: Usage,
@@ -41,7 +40,8 @@ impl PageRemoval {
         Self { inode, reached, rows_left, freed: Usage::default() }
     }
 
-    /// Removes the inode's rows of the page's chunks that are not `in_use`, and then the page. Says whether it got that far.
+    /// Removes the inode's rows for the page's chunks that are not `in_use`, then the page itself. Returns `false` if
+    /// the row budget ran out first.
     pub(super) fn remove<T: Tables>(
         &mut self,
         tables: &mut Overlay<T>,

@@ -1,4 +1,4 @@
-//! Inodes that have lost their name and wait for their purge: one row for each, and one more in the order of time.
+//! The purge queue. Each unlinked inode has one row keyed by inode, and one ordered by time.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -9,7 +9,6 @@ use crate::retention::rules::{has_rules, overdue_key};
 use crate::state::{InodeState, PendingPurge, load, meta};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// What is known of an inode that waits for its purge.
 pub(crate) fn find(
     tables: &impl Tables,
     inode: &InodeId,
@@ -17,12 +16,11 @@ pub(crate) fn find(
     load(tables, Table::PendingPurge, inode.as_bytes())
 }
 
-/// Whether the purge of an inode has begun.
 pub(crate) fn purge_has_begun(tables: &impl Tables, inode: &InodeId) -> Result<bool, TableError> {
     Ok(find(tables, inode)?.is_some_and(|pending| pending.purge.is_some()))
 }
 
-/// Notes since when an inode waits, or how far its purge has come.
+/// Queues an inode or updates its purge progress.
 pub(crate) fn put<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -34,7 +32,7 @@ pub(crate) fn put<T: Tables>(
     Ok(())
 }
 
-/// The inode does not wait any more; says whether it did.
+/// Removes an inode from the queue. Returns whether it was pending.
 pub(crate) fn take<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -46,8 +44,8 @@ pub(crate) fn take<T: Tables>(
     Ok(true)
 }
 
-/// Takes an inode that is kept beyond the retention period out of the queue, which it would block. The leader finds it again
-/// when it scans the homes with rules and the overdue predecessors. Says whether it was queued.
+/// Dequeues an inode that is kept beyond the retention period, so that it does not block the queue. The leader finds it
+/// again when it scans the homes with rules and the overdue predecessors. Returns whether it was queued.
 pub(crate) fn dequeue<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -68,7 +66,7 @@ pub(crate) fn dequeue<T: Tables>(
     Ok(is_queued)
 }
 
-/// An inode that exists has lost its name and waits for its purge.
+/// Queues a newly unlinked inode, and counts it as deleted.
 pub(crate) fn schedule<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -78,14 +76,14 @@ pub(crate) fn schedule<T: Tables>(
     count(tables, 1)
 }
 
-/// Counts the inodes that exist and have lost their name.
+/// Adjusts the number of unlinked inodes.
 pub(crate) fn count<T: Tables>(tables: &mut Overlay<T>, by: i64) -> Result<(), TableError> {
     let deleted: u64 = load(tables, Table::Meta, meta::DELETED)?.unwrap_or(0);
     tables.put(Table::Meta, meta::DELETED, encode(&deleted.saturating_add_signed(by)));
     Ok(())
 }
 
-/// Whether what has been without a name since then is due.
+/// Whether the retention period that began at `since` has passed.
 pub(crate) fn due(since: LogTime, retention_ms: u64, time: LogTime) -> bool {
     since.plus_ms(retention_ms) < time
 }

@@ -1,4 +1,4 @@
-//! Removes previous versions, previous attributes and partial versions of an inode that stays.
+//! Pruning: removes previous versions, previous attributes and partial versions, but not the inode itself.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -12,7 +12,7 @@ use crate::retention::scope::Scope;
 use crate::state::{Event, OpRef, Row, Usage, former_attrs_key, load, staged_key, version_key};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// Removes those of the records that may go; says whether there were any.
+/// Removes those of the records that retention allows. Returns whether any were removed.
 pub(crate) fn step<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -40,7 +40,7 @@ struct Prune<'a, T> {
     tables: &'a mut Overlay<T>,
     inode: &'a InodeId,
     scope: Scope,
-    /// The bytes of the removed payloads; none until something is removed.
+    /// The total size of the removed payloads; `None` until a record is removed.
     freed: Option<u64>,
     /// Whether something with a manifest was removed.
     has_garbage: bool,
@@ -89,7 +89,7 @@ impl<T: Tables> Prune<'_, T> {
         Ok(())
     }
 
-    /// Makes the predecessor of a removed record remember when it ended.
+    /// Stores the end time in the record that precedes a removed one.
     fn note_end<L: borsh::BorshSerialize>(
         &mut self,
         (table, key): (Table, &[u8]),

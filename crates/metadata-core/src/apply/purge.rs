@@ -1,9 +1,14 @@
-//! Purge: a deleted item that [`crate::retention`] does not keep is removed permanently, in bounded steps.
+//! Purge: permanently removes a deleted item that [`crate::retention`] does not keep, in bounded steps.
 //!
-//! The name goes first, with what hangs on the inode itself; then its versions, so that nothing refers
-//! to a page or a chunk any more; then names it had before; then what lies below a directory loses its name, and waits for a
-//! purge of its own; then pages with their chunk rows; at last the home gets back what the inode has
-//! charged, and the inode is no more. Once it has begun, nothing brings the inode back.
+//! The order is:
+//! 1. The entry and the inode's own rows.
+//! 2. Its versions, so that nothing references its pages or chunks.
+//! 3. Its previous names.
+//! 4. A directory's children, which are unlinked and queued for their own purge.
+//! 5. Manifest pages and their chunk rows.
+//! 6. The usage charged to the home, and finally the inode.
+//!
+//! Once a purge has begun, the inode cannot be restored.
 
 use coffer_model::access::Member;
 use coffer_model::encoding::encode;
@@ -26,7 +31,7 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Rows, Table, TableError, Tables};
 
-/// Takes one step; says whether there was one to take.
+/// Runs one bounded step. Returns whether anything changed.
 pub(crate) fn step<T: Tables>(
     tables: &mut Overlay<T>,
     inode: &InodeId,
@@ -103,12 +108,12 @@ struct Purge<'a, T> {
     inode: InodeId,
     pending: PendingPurge,
     rows_left: usize,
-    /// Whether core version 9 is in force.
+    /// Whether the core version is at least 9.
     has_rules: bool,
 }
 
 impl<T: Tables> Purge<'_, T> {
-    /// Marks the inode, and takes away what there is once: its name, version, attributes, access list.
+    /// Marks the purge as begun, and removes the inode's single rows: entry, head, attributes and access list.
     fn begin(&mut self) -> Result<(), TableError> {
         self.go_on_at(Vec::new())?;
         let inode = self.inode;
@@ -142,7 +147,8 @@ impl<T: Tables> Purge<'_, T> {
         Ok(())
     }
 
-    /// Nobody has access any more. The record stays: it says who could write what was copied from here.
+    /// Removes all access to the inode. The access record is kept, because it shows who could write content that was
+    /// copied from here.
     fn end_sharing(&mut self) -> Result<(), TableError> {
         self.tables.delete(Table::Restricted, self.inode.as_bytes());
         self.tables.delete(Table::Adopted, self.inode.as_bytes());
@@ -158,7 +164,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(())
     }
 
-    /// Nothing is left but the inode.
+    /// Removes the inode itself, once all its other rows are gone.
     fn end(&mut self) -> Result<(), TableError> {
         if self.state(&self.inode)?.is_some() {
             self.tables.delete(Table::Inodes, self.inode.as_bytes());
@@ -177,8 +183,7 @@ impl<T: Tables> Purge<'_, T> {
         pending_purge::put(self.tables, &self.inode, &self.pending)
     }
 
-    /// Rows of a table whose key begins with the inode, as many as this step may still look at; and
-    /// whether those are all.
+    /// The rows of a table that are prefixed by the inode, within the step's budget, and whether that was all of them.
     fn own_rows(&mut self, table: Table) -> Result<(Rows, bool), TableError> {
         let own = self.inode.as_bytes();
         let rows = self.tables.scan(table, own, &after_prefix(own), self.rows_left)?;
@@ -195,7 +200,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(all)
     }
 
-    /// Takes an inode out of the trash of its home. Gives when its last name began.
+    /// Removes an inode from its home's trash index. Returns the op that gave it its last name.
     fn leave_trash(
         &mut self,
         inode: &InodeId,
@@ -210,7 +215,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(began)
     }
 
-    /// Removes the row of a name that the inode has held since `began`.
+    /// Removes the row of the name that the inode received at `began`.
     fn remove_name(&mut self, name: &EntryKey, began: OpRef) -> Result<(), TableError> {
         let key = entry_key(name);
         let row: Option<Row<EntryLeaf>> = load(self.tables, Table::Removed, &key)?;
@@ -223,7 +228,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(())
     }
 
-    /// Removes the rows of all names that the inode has had before its last one.
+    /// Removes the rows of all of the inode's names except the last.
     fn remove_left_names(&mut self) -> Result<bool, TableError> {
         let (rows, all) = self.own_rows(Table::LeftNames)?;
         for (key, _) in rows {
@@ -234,8 +239,8 @@ impl<T: Tables> Purge<'_, T> {
         Ok(all)
     }
 
-    /// Removes the names in a directory. Inodes that had their name there have none from now on; their retention is
-    /// counted from when the directory lost its own.
+    /// Removes a directory's entries and unlinks its children. Their retention period counts from the directory's
+    /// deletion.
     fn remove_names(&mut self, table: Table) -> Result<bool, TableError> {
         let (rows, all) = self.own_rows(table)?;
         for (key, value) in rows {
@@ -247,7 +252,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(all)
     }
 
-    /// The same for what was replaced; and former attributes of the inode itself.
+    /// Removes the directory's superseded entries, unlinking their inodes, and the inode's previous attributes.
     fn remove_former(&mut self) -> Result<bool, TableError> {
         let (rows, all) = self.own_rows(Table::Former)?;
         for (key, value) in rows {
@@ -262,7 +267,7 @@ impl<T: Tables> Purge<'_, T> {
         Ok(all)
     }
 
-    /// The same for inodes whose name in this directory was reused.
+    /// Removes the directory's rows in [`Table::Trash`], unlinking the inodes whose names were reused.
     fn remove_trash(&mut self) -> Result<bool, TableError> {
         let (rows, all) = self.own_rows(Table::Trash)?;
         for (key, value) in rows {
@@ -297,7 +302,7 @@ impl<T: Tables> Purge<'_, T> {
                 self.tables.put(Table::Inodes, self.inode.as_bytes(), encode(&own));
             }
         }
-        // The directory may go before the retention period has passed, and takes its contents along.
+        // A directory can be purged before the retention period ends. Its contents are then due at once.
         if self.has_rules
             && pending_purge::find(self.tables, child)?.is_some_and(|it| it.purge.is_none())
         {
@@ -311,8 +316,8 @@ impl<T: Tables> Purge<'_, T> {
         Ok(())
     }
 
-    /// Removes pages one by one, each with the inode's rows of the chunks it names. Rows of the same
-    /// chunks by others are passed over.
+    /// Removes manifest pages one at a time, each with the inode's rows for its chunks. Other inodes' rows for the same
+    /// chunks are skipped.
     fn remove_pages(&mut self) -> Result<bool, TableError> {
         let mut from = self.inode.as_bytes().to_vec();
         let end = after_prefix(&from);
@@ -327,13 +332,13 @@ impl<T: Tables> Purge<'_, T> {
             if !is_removed {
                 return Ok(false);
             }
-            // What this step has removed is not looked at again.
+            // Do not rescan the pages that this step has removed.
             from = after_prefix(key);
         }
         Ok(false)
     }
 
-    /// Gives homes back what the inode has charged them.
+    /// Refunds the inode's usage to the homes that were charged.
     fn give_back(&mut self) -> Result<bool, TableError> {
         let (rows, all) = self.own_rows(Table::InodeUsage)?;
         for (key, value) in rows {
@@ -346,7 +351,7 @@ impl<T: Tables> Purge<'_, T> {
     }
 }
 
-/// The tag in the key of a name's row.
+/// The name tag in an entry's key.
 fn tag(key: &[u8]) -> Result<NameTag, TableError> {
     let tag = key.get(16..48).unwrap_or_default();
     NameTag::try_from(tag).map_err(|error| TableError(format!("entry key: {error}")))

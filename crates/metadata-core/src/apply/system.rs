@@ -1,5 +1,5 @@
-//! System ops, one function each. No user signs them; each says whether it checks out. What does not
-//! changes nothing and is not logged.
+//! System ops, which no user signs. Each has one function that returns whether the op was valid. An invalid op changes
+//! nothing and is not logged.
 
 use coffer_model::descriptor::{Link, Replaced, SignedDescriptor};
 use coffer_model::encoding::{decode, encode};
@@ -24,7 +24,7 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// Applies a system op; one that does not check out changes nothing and is not logged.
+/// Applies a system op, and logs it if it is valid.
 pub(crate) fn apply<T: Tables>(tables: &mut Overlay<T>, op: &SystemOp) -> Result<(), TableError> {
     let time = load(tables, Table::Meta, meta::TIME)?.unwrap_or(LogTime::ZERO);
     let in_force = core_version(tables)?;
@@ -96,7 +96,7 @@ fn raise_core_version<T: Tables>(tables: &mut Overlay<T>, in_force: u32, version
     next
 }
 
-/// The new log time, if the readings are good and it moves.
+/// Advances log time to the median reading. Returns `None` if the readings are invalid or time would not advance.
 fn tick<T: Tables>(
     tables: &mut Overlay<T>,
     readings: &[ClockReading],
@@ -172,8 +172,9 @@ fn next_descriptor<T: Tables>(
     Ok(true)
 }
 
-/// Gives the share of a lost storage node to the new one, where it has one. The new one has proven nothing,
-/// so the layout before stays readable. Says whether there is room for that.
+/// Assigns a lost storage node's partitions, if any, to its replacement. The new node has proven nothing yet, so the
+/// previous layout stays readable. Returns `false` if the layout cannot be changed, for example because too many
+/// previous ones await retirement.
 fn replace_in_layout<T: Tables>(
     tables: &mut Overlay<T>,
     lost: NodeId,
@@ -183,11 +184,11 @@ fn replace_in_layout<T: Tables>(
     match Layout::with_replaced(&layouts.signed[0], lost, new) {
         Ok(Some(_)) if layouts.former().len() >= FORMER_LAYOUTS_MAX => return Ok(false),
         Ok(Some(next)) => put_in_force(tables, &layouts, &next)?,
-        // It holds nothing: a layout that comes later may change that.
+        // The lost node has no partitions. A later layout may assign some to the new one.
         Ok(None) => {}
         Err(_) => return Ok(false),
     }
-    // Its address is that of a process that does not belong any more, and it proves nothing.
+    // The lost node's address and proof are obsolete.
     tables.delete(Table::Nodes, lost.as_bytes());
     tables.delete(Table::Proofs, lost.as_bytes());
     Ok(true)
@@ -211,7 +212,7 @@ fn next_layout<T: Tables>(tables: &mut Overlay<T>, signed: &[u8]) -> Result<bool
     Ok(true)
 }
 
-/// Puts the next layout in force; what was in force is the newest of the former ones.
+/// Makes a layout current. The one that it replaces becomes the newest previous layout.
 fn put_in_force<T: Tables>(
     tables: &mut Overlay<T>,
     layouts: &Layouts,
@@ -252,7 +253,7 @@ fn share_proof<T: Tables>(
     Ok(true)
 }
 
-/// Whether every node of the layout in force holds what there was when it came into force.
+/// Whether every node of the current layout has proven that it holds its chunks from before that layout was activated.
 fn everybody_has_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool, TableError> {
     for node in layouts.in_force().holders_all() {
         if layouts.proven(tables, node)?.is_none_or(|position| position < layouts.since) {
@@ -262,7 +263,7 @@ fn everybody_has_proven(tables: &impl Tables, layouts: &Layouts) -> Result<bool,
     Ok(true)
 }
 
-/// The core version from which all members understand a decision.
+/// The core version that introduced a decision.
 pub const fn decision_known_since(decision: &Decision) -> u32 {
     match decision {
         Decision::Retention { .. } | Decision::Quota { .. } | Decision::Invite { .. } => 0,
@@ -278,7 +279,7 @@ fn order<T: Tables>(
 ) -> Result<bool, TableError> {
     let Some((descriptor, cluster)) = cluster(tables)? else { return Ok(false) };
     let Ok(order) = decode::<Order>("order", bytes) else { return Ok(false) };
-    // Members of the release before cannot read it, and pass over it just so.
+    // Members of the previous release cannot decode it, and skip it in the same way.
     if core_version(tables)? < decision_known_since(&order.what) {
         return Ok(false);
     }
@@ -320,7 +321,7 @@ fn order<T: Tables>(
             tables.put(Table::Invites, invite.as_bytes(), encode(&expires));
         }
         Decision::Suspend { principal, suspended } => {
-            // A group opens no sessions.
+            // Groups have no sessions, so only users can be suspended.
             let is_user = tables.get(Table::Principals, principal.as_bytes())?.is_some()
                 && group(tables, &principal)?.is_none();
             if !is_user {

@@ -1,5 +1,5 @@
-//! What was removed or replaced before core version 5 gets its place in the history, a bounded number of rows at a time,
-//! while everybody works. Its beginning, or its end, is not known: the op that is stands for both.
+//! Online migration of entries that were removed or replaced before core version 5 into the history tables, in bounded
+//! steps. Only one end of such an entry's interval is known, so that op is used for both.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, NameTag};
@@ -14,12 +14,12 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// The most rows one step looks at: a step holds up everything behind it in the log.
+/// The most rows that one step examines. A step blocks every later log entry.
 const STEP_ROWS_MAX: usize = 1024;
-/// The tables with such rows, in this order.
+/// The tables to migrate, in order.
 const TABLES: [Table; 2] = [Table::Entries, Table::Trash];
 
-/// Takes one step; says whether there was one to take.
+/// Runs one bounded step. Returns `false` if the migration had already finished.
 pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableError> {
     if tables.get(Table::Meta, meta::HISTORY_SINCE)?.is_some() {
         return Ok(false);
@@ -49,13 +49,13 @@ pub(crate) fn step<T: Tables>(tables: &mut Overlay<T>) -> Result<bool, TableErro
         (at, key) = (at + 1, Vec::new());
     }
     let frontier: Frontier = load(tables, Table::Meta, meta::FRONTIER)?.unwrap_or_default();
-    // From this very entry on.
+    // History is readable from this log entry on.
     tables.put(Table::Meta, meta::HISTORY_SINCE, encode(&(frontier.size() + 1)));
     tables.delete(Table::Meta, meta::TAKEN_OVER);
     Ok(true)
 }
 
-/// Takes a tombstone over whose name is used again, if that was not done yet. Gives what stands there then.
+/// Migrates a tombstone on demand, before its name is reused. Returns the name's row afterwards.
 pub(crate) fn before_it_is_replaced<T: Tables>(
     tables: &mut Overlay<T>,
     name: EntryKey,
@@ -69,7 +69,7 @@ pub(crate) fn before_it_is_replaced<T: Tables>(
     load(tables, Table::Removed, &key)
 }
 
-/// A tombstone that stands where live names do. One of something that was purged is of no use any more.
+/// Moves a legacy tombstone out of [`Table::Entries`], or drops it if its inode was purged.
 fn removed<T: Tables>(
     tables: &mut Overlay<T>,
     name: EntryKey,
@@ -93,7 +93,7 @@ fn removed<T: Tables>(
     Ok(())
 }
 
-/// What was replaced under a name of this directory and lay in the trash of that time.
+/// Migrates a replaced inode's row out of the legacy [`Table::Trash`].
 pub(crate) fn trashed<T: Tables>(
     tables: &mut Overlay<T>,
     directory: &InodeId,
@@ -118,7 +118,7 @@ fn put_into_trash<T: Tables>(
     state: &InodeState,
     began: OpRef,
 ) -> Result<(), TableError> {
-    // What lost its name under version 1 does not wait for a purge, and stays.
+    // Inodes unlinked under core version 1 are not queued for purging, and are kept.
     if let Some(pending) = pending_purge::find(tables, inode)? {
         let key = trash_by_home_key(&state.home, pending.since, inode);
         tables.put(Table::TrashByHome, &key, encode(&began));

@@ -1,5 +1,4 @@
-//! The rules of the tree that no single entry can see: what lies above what, and whether all of it
-//! is live.
+//! Tree invariants that span entries: ancestry, depth, cycles and whether every ancestor is linked.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -11,20 +10,20 @@ use crate::apply::Stop;
 use crate::state::{InodeState, load};
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// Where something lies.
+/// An inode's location in the tree.
 pub(crate) struct Place {
-    /// The home it is charged to.
+    /// The home to which it is charged.
     pub(crate) home: InodeId,
-    /// It and everything above it, up to the root of the home.
+    /// The inode and its ancestors, up to the home's root.
     pub(crate) levels: Vec<Level>,
-    /// The roots of vaults among them, the nearest first; never empty.
+    /// The vault roots among `levels`, nearest first. Never empty.
     pub(crate) vaults: Vec<InodeId>,
 }
 
 /// One level of a path.
 pub(crate) struct Level {
     pub(crate) inode: InodeId,
-    /// The name that leads to it, or last did; none for the root of a home.
+    /// The current or last name; `None` for a home's root.
     pub(crate) name: Option<EntryKey>,
     pub(crate) is_linked: bool,
 }
@@ -35,14 +34,14 @@ impl Place {
         &self.vaults[0]
     }
 
-    /// How many directories are above it.
+    /// The number of ancestors.
     pub(crate) fn depth(&self) -> usize {
         self.levels.len() - 1
     }
 }
 
-/// Walks from `inode` up to the home's root. Every step must be linked; `avoid`, where given, must
-/// not be met (a directory below itself).
+/// Walks from `inode` up to the home's root. Fails if any level is unlinked, or is `avoid`, which detects moving a
+/// directory into itself.
 pub(crate) fn live_place(
     tables: &impl Tables,
     inode: &InodeId,
@@ -51,7 +50,7 @@ pub(crate) fn live_place(
     walk_up(tables, inode, avoid, true)
 }
 
-/// As [`live_place`], but deleted steps are no obstacle: who may see, not what stands.
+/// Like [`live_place`], but allows deleted levels. Used for permission checks.
 pub(crate) fn any_place(tables: &impl Tables, inode: &InodeId) -> Result<Place, Stop> {
     walk_up(tables, inode, None, false)
 }
@@ -78,7 +77,7 @@ fn walk_up(
         levels.push(Level { inode: at, name: state.parent, is_linked: state.linked });
         match state.parent {
             Some(parent) => at = parent.directory,
-            // What lay in a directory that was purged hangs from nothing.
+            // A child of a purged directory has no parent.
             None if at != state.home || vaults.is_empty() => {
                 return Err(Rejection::NotFound.into());
             }
@@ -88,7 +87,6 @@ fn walk_up(
     Err(Rejection::TooDeep.into())
 }
 
-/// The state of an inode.
 pub(crate) fn inode_state(
     tables: &impl Tables,
     inode: &InodeId,
@@ -96,7 +94,7 @@ pub(crate) fn inode_state(
     Ok(load(tables, Table::Inodes, inode.as_bytes())?)
 }
 
-/// The state of something that must be a directory.
+/// Loads an inode's state, and fails unless it is a directory.
 pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeState, Stop> {
     let state = inode_state(tables, inode)?.ok_or(Rejection::NotFound)?;
     if state.kind != Kind::Directory {
@@ -105,7 +103,7 @@ pub(crate) fn directory(tables: &impl Tables, inode: &InodeId) -> Result<InodeSt
     Ok(state)
 }
 
-/// Changes the counts of restricted vaults at a place and above it, as far as that is live.
+/// Updates the count of restricted vaults at a location and its ancestors, up to the first unlinked level.
 pub(crate) fn add_restricted<T: Tables>(
     tables: &mut Overlay<T>,
     place: Option<&Place>,
@@ -124,7 +122,7 @@ pub(crate) fn add_restricted<T: Tables>(
     Ok(())
 }
 
-/// As [`any_place`]; none for an inode that does not exist, or is below a directory whose purge has begun.
+/// Like [`any_place`], but returns `None` if the inode does not exist or is below a directory whose purge has begun.
 pub(crate) fn find_place(
     tables: &impl Tables,
     inode: &InodeId,

@@ -1,10 +1,9 @@
-//! From the copies there are to the copies there shall be, with few moves.
+//! Rebalancing: turns the current replica assignment into the target one with minimal movement.
 //!
-//! What cannot stay goes, what is missing goes where most is wanting, and then copies move from nodes
-//! that hold more than their share to nodes that hold less: directly where a partition allows it, else
-//! along chains and rings of nodes that each give one copy and get one, as long as there is one that
-//! brings the loads nearer to the shares or saves a move. That is cycle cancelling for a flow of least
-//! cost (Klein 1967), in which what goes back to where it was costs nothing.
+//! Invalid replicas are dropped, and missing ones go to the most underloaded nodes. Replicas then move from overloaded
+//! to underloaded nodes: directly where a partition allows it, otherwise along paths and cycles of nodes that each give
+//! and receive one replica. This repeats while a cycle improves the balance or saves a move. It is cycle cancelling for
+//! minimum-cost flow (Klein 1967), where returning a replica to its original node is free.
 
 use std::collections::BTreeSet;
 
@@ -12,19 +11,19 @@ use coffer_model::descriptor::StorageNode;
 
 use super::shares::{Demand, shares};
 
-/// A plan under way. Nodes are numbers; so are zones.
+/// An assignment in progress. Nodes and zones are indices.
 struct Plan {
     zones: Vec<usize>,
     zone_copies_max: usize,
     replicas: usize,
     /// The nodes of each partition.
     rows: Vec<Vec<usize>>,
-    /// How many copies each node holds, and how many it should.
+    /// Each node's actual and target replica count.
     loads: Vec<usize>,
     shares: Vec<usize>,
 }
 
-/// A copy of a partition that goes from a node to another.
+/// The move of one replica of a partition between two nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Hop {
     partition: usize,
@@ -32,26 +31,25 @@ struct Hop {
     new: usize,
 }
 
-/// A partition in which one node can come in the place of another, and what that costs.
+/// A partition in which one node can replace another, and the cost of doing so.
 type Way = (usize, i8);
 
-/// For each pair of nodes the way in which the second can come in the place of the first at the least cost.
+/// The cheapest way to move a replica between each pair of nodes.
 ///
-/// It is kept while the plan changes: what a ring of hops changes concerns the nodes of its partitions only,
-/// and what stands under the others stays as it is.
+/// It is updated incrementally, because a cycle of hops only affects the nodes of its partitions.
 struct Hops {
     nodes: usize,
-    /// By pairs of nodes, row by row.
+    /// A matrix of node pairs, in row-major order.
     ways: Vec<Option<Way>>,
     /// The partitions of each node.
     held: Vec<BTreeSet<usize>>,
-    /// Hops that got into the way of others.
+    /// Hops that conflicted with others.
     barred: BTreeSet<Hop>,
-    /// Nodes whose ways have changed.
+    /// Nodes whose edges must be recomputed.
     stale: BTreeSet<usize>,
 }
 
-/// The zone of each node, by number.
+/// The zone index of each node.
 pub(super) fn zones(nodes: &[&StorageNode]) -> Vec<usize> {
     let mut names: Vec<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
     names.sort_unstable();
@@ -59,9 +57,8 @@ pub(super) fn zones(nodes: &[&StorageNode]) -> Vec<usize> {
     nodes.iter().map(|node| names.partition_point(|name| *name < node.zone.as_str())).collect()
 }
 
-/// In what order nodes that have the same claim to a partition get it. It is another one for each partition
-/// and as good as random, so that a node shares its partitions with many others: what it held comes back
-/// from many when it is lost, and goes to many. (The mixing is that of `SplitMix64`.)
+/// A pseudo-random tie-breaker (`SplitMix64` mixing) between equally eligible nodes. It differs per partition, so that
+/// each node shares partitions with many others, and repairing a lost node involves many sources and targets.
 pub(super) fn turn(partition: usize, node: usize) -> u64 {
     let mixed = ((partition as u64) << 32 | node as u64).wrapping_add(1);
     let mixed = mixed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -70,7 +67,7 @@ pub(super) fn turn(partition: usize, node: usize) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The nodes of each partition, in order, from those of `kept` that it has now.
+/// Returns the ordered nodes of each partition, starting from the current holders in `kept`.
 pub(super) fn plan(
     nodes: &[&StorageNode],
     replicas: usize,
@@ -78,7 +75,7 @@ pub(super) fn plan(
 ) -> Vec<Vec<usize>> {
     let zones = zones(nodes);
     let zone_count = zones.iter().max().map_or(0, |last| last + 1);
-    // One copy for each zone, and the rest in any.
+    // One replica per zone; any surplus may go to any zone.
     let zone_copies_max = 1 + replicas.saturating_sub(zone_count);
     let mut loads = vec![0; nodes.len()];
     for node in kept.iter().flatten() {
@@ -106,7 +103,7 @@ pub(super) fn plan(
 }
 
 impl Plan {
-    /// How far a node is above its share, or below it.
+    /// A node's load minus its target.
     fn surplus(&self, node: usize) -> isize {
         self.loads[node].cast_signed() - self.shares[node].cast_signed()
     }
@@ -115,7 +112,7 @@ impl Plan {
         self.rows[partition].iter().filter(|node| self.zones[**node] == zone).count()
     }
 
-    /// Whether a partition may get a copy at `new`, in the place of the one at `old` if there is one.
+    /// Whether `new` may hold a replica of the partition, replacing the one on `old` if given.
     fn fits(&self, partition: usize, old: Option<usize>, new: usize) -> bool {
         let zone = self.zones[new];
         let freed = usize::from(old.is_some_and(|old| self.zones[old] == zone));
@@ -133,7 +130,7 @@ impl Plan {
         self.loads[new] += 1;
     }
 
-    /// Takes away copies beyond the number of replicas, and those too many in one zone.
+    /// Drops replicas that exceed the replication factor or the limit per zone.
     fn drop_surplus(&mut self) {
         for partition in 0..self.rows.len() {
             loop {
@@ -156,7 +153,7 @@ impl Plan {
         }
     }
 
-    /// Gives every partition its copies, where most is wanting.
+    /// Assigns missing replicas to the most underloaded eligible nodes.
     fn fill(&mut self) {
         let nodes = self.zones.len();
         for partition in 0..self.rows.len() {
@@ -164,7 +161,7 @@ impl Plan {
                 let best = (0..nodes)
                     .filter(|node| self.fits(partition, None, *node))
                     .min_by_key(|node| (self.surplus(*node), turn(partition, *node)));
-                // There are as many zones and nodes as it takes.
+                // Unreachable: there are always enough zones and nodes.
                 let Some(best) = best else { break };
                 self.rows[partition].push(best);
                 self.loads[best] += 1;
@@ -172,7 +169,7 @@ impl Plan {
         }
     }
 
-    /// Moves copies that `may_move` from nodes above their share to nodes below it.
+    /// Moves replicas for which `may_move` holds from overloaded to underloaded nodes.
     fn move_directly(&mut self, may_move: impl Fn(usize, usize) -> bool) {
         for partition in 0..self.rows.len() {
             for place in 0..self.rows[partition].len() {
@@ -190,7 +187,7 @@ impl Plan {
         }
     }
 
-    /// Improves the plan by chains and rings of hops; says whether there were any.
+    /// Applies one round of negative-cost cycles. Returns whether any were found.
     fn improve(&mut self, before: &[Vec<usize>], hops: &mut Hops) -> bool {
         let rings = self.rings_that_save(hops);
         for ring in &rings {
@@ -203,8 +200,8 @@ impl Plan {
         !rings.is_empty()
     }
 
-    /// Makes all hops of a ring, or none and says which one does not fit: it meets one partition twice and
-    /// gets into its own way, or into that of a ring before it.
+    /// Applies all hops of a cycle or none. Returns the hop that conflicts, if the cycle visits a partition twice or
+    /// overlaps an earlier cycle.
     fn go_round(&mut self, ring: &[Hop]) -> Result<(), Hop> {
         for (done, hop) in ring.iter().enumerate() {
             let is_there = self.rows[hop.partition].contains(&hop.old);
@@ -220,13 +217,11 @@ impl Plan {
         Ok(())
     }
 
-    /// Hops that, taken together, bring a load nearer to its share, or save a move and change no load:
-    /// rings of negative cost, found as Bellman and Ford do, and no node in two of them. Chains from a
-    /// node above its share to one below it are rings too, over a node of their own (the last) that makes
-    /// up for what they begin and end with.
+    /// Finds node-disjoint negative-cost cycles with Bellman-Ford. Each improves the balance, or saves a move without
+    /// changing any load. A virtual last node closes paths from an overloaded to an underloaded node into cycles.
     fn rings_that_save(&self, hops: &Hops) -> Vec<Vec<Hop>> {
         let nodes = self.zones.len();
-        // More than what any hops cost.
+        // Exceeds the cost of any sequence of hops.
         let balance = 2 * i64::try_from(nodes).unwrap_or(i64::MAX / 4) + 2;
         let mut distances = vec![0; nodes + 1];
         let mut came_from = vec![None; nodes + 1];
@@ -257,7 +252,7 @@ impl Plan {
             if !changed {
                 return Vec::new();
             }
-            // Who came from each other in a ring has come round it for less than nothing.
+            // A cycle in the predecessor graph has negative cost.
             let rings = rings(&came_from);
             if !rings.is_empty() {
                 return rings.iter().map(|ring| hops.along(ring)).collect();
@@ -266,8 +261,8 @@ impl Plan {
         Vec::new()
     }
 
-    /// Orders the nodes of each partition: every node comes first in its share of partitions, and the
-    /// one that came first before goes on to, where that fits.
+    /// Orders each partition's nodes, so that every node is first in its share of partitions. The previous first node
+    /// keeps that position where possible.
     fn put_first(&mut self, before: &[Vec<usize>]) {
         let mut firsts = vec![0; self.zones.len()];
         let mut open = Vec::new();
@@ -286,7 +281,7 @@ impl Plan {
             let row = &mut self.rows[partition];
             let most_behind = (0..row.len()).min_by_key(|place| {
                 let node = row[*place];
-                // In parts of its share; the first of equals.
+                // Relative to the node's load. Ties go to the earliest node.
                 (firsts[node] << 20) / self.loads[node].max(1)
             });
             if let Some(place) = most_behind {
@@ -312,12 +307,12 @@ impl Hops {
         hops
     }
 
-    /// The ways from a node, by the node they lead to.
+    /// The edges from a node, indexed by destination.
     fn from(&self, old: usize) -> &[Option<Way>] {
         &self.ways[old * self.nodes..][..self.nodes]
     }
 
-    /// The hops of a ring of nodes; the last node, if it is not one, has none.
+    /// The hops of a cycle of nodes, skipping the virtual node.
     fn along(&self, ring: &[usize]) -> Vec<Hop> {
         let pairs = ring.iter().zip(ring.iter().cycle().skip(1));
         pairs
@@ -329,7 +324,7 @@ impl Hops {
             .collect()
     }
 
-    /// Takes note that all hops of a ring were made. What got into the way of others may do so no more.
+    /// Records an applied cycle, and unblocks the hops that had conflicted.
     fn note(&mut self, rows: &[Vec<usize>], ring: &[Hop]) {
         for hop in ring {
             self.held[hop.old].remove(&hop.partition);
@@ -341,13 +336,13 @@ impl Hops {
         self.stale.extend(barred.iter().map(|hop| hop.old));
     }
 
-    /// Takes note that a hop did not fit.
+    /// Excludes a hop that conflicted.
     fn bar(&mut self, hop: Hop) {
         self.barred.insert(hop);
         self.stale.insert(hop.old);
     }
 
-    /// Finds the ways of the nodes for which something has changed.
+    /// Recomputes the edges of stale nodes.
     fn renew(&mut self, plan: &Plan, before: &[Vec<usize>]) {
         for old in std::mem::take(&mut self.stale) {
             let ways = self.ways_from(plan, before, old);
@@ -355,9 +350,8 @@ impl Hops {
         }
     }
 
-    /// The cheapest ways from a node. A hop back to where the copy was before is a move less than one to
-    /// anywhere else, and one of a copy that has moved anyway is a move less than one of a copy that has
-    /// not: so there are four cases, of three costs, and the cheaper ones are looked through first.
+    /// The cheapest edges from a node. A hop costs one move less if it returns a replica to its original node, and one
+    /// less if the replica has already moved. That gives four cases with three costs, searched cheapest first.
     fn ways_from(&self, plan: &Plan, before: &[Vec<usize>], old: usize) -> Vec<Option<Way>> {
         let mut ways: Vec<Option<Way>> = vec![None; self.nodes];
         let fits = |partition: usize, new: usize| {
@@ -392,10 +386,10 @@ impl Hops {
     }
 }
 
-/// The rings among nodes that each came from one, or from none: each in the order of the way.
+/// The cycles in a predecessor graph, each in forward order.
 fn rings(came_from: &[Option<usize>]) -> Vec<Vec<usize>> {
     let mut rings = Vec::new();
-    // From which node one was first come to.
+    // The start node from which each node was first visited.
     let mut met: Vec<Option<usize>> = vec![None; came_from.len()];
     for start in 0..came_from.len() {
         let mut at = start;
@@ -411,7 +405,7 @@ fn rings(came_from: &[Option<usize>]) -> Vec<Vec<usize>> {
     rings
 }
 
-/// The ring that a node is on, in the order of the way.
+/// The cycle through `end`, in forward order.
 fn ring_to(came_from: &[Option<usize>], end: usize) -> Vec<usize> {
     let mut ring = vec![end];
     let mut at = came_from[end];

@@ -1,30 +1,27 @@
-//! How many copies each node should hold.
+//! Computes each node's target replica count by water-filling.
 //!
-//! A node's share goes by its weight, but no node holds more than one copy of a partition, and no zone
-//! more than leaves the copies spread. What one cannot take, the others share by weight: water that
-//! rises to one level in vessels of different width, some of them full.
+//! Targets are proportional to weight, with at most one replica of a partition per node, and each zone capped so that
+//! replicas stay spread. The excess of a capped node or zone is shared among the others by weight.
 
-/// A level is a number of copies for each unit of weight, in parts of 2^32, so that one step up adds at
-/// most one copy to each node.
+/// A level is replicas per unit of weight, in fixed point with this many fractional bits, so that one increment adds at
+/// most one replica to each node.
 const LEVEL_BITS: u32 = 32;
 
-/// What shares are computed from.
+/// The inputs of [`shares`].
 pub(super) struct Demand<'a> {
-    /// The weight of each node.
     pub(super) weights: &'a [u32],
-    /// The zone of each node, by number.
+    /// The zone index of each node.
     pub(super) zones: &'a [usize],
-    /// How many copies each node holds now: who holds more gets what does not divide.
+    /// Each node's current replica count. Rounding remainders go to nodes that already hold more.
     pub(super) held: &'a [usize],
-    /// How many copies of one partition a zone may hold.
+    /// The most replicas of one partition in a zone.
     pub(super) zone_copies_max: usize,
-    /// How many partitions there are.
     pub(super) partitions: usize,
-    /// How many copies of each there shall be.
+    /// The replication factor.
     pub(super) replicas: usize,
 }
 
-/// The number of copies of each node. They add up to all copies there shall be, and can be laid out.
+/// The target replica count of each node. The counts add up to the total and admit a valid layout.
 pub(super) fn shares(demand: &Demand<'_>) -> Vec<usize> {
     let zones: Vec<Vec<usize>> = (0..demand.zones.iter().max().map_or(0, |last| last + 1))
         .map(|zone| (0..demand.zones.len()).filter(|at| demand.zones[*at] == zone).collect())
@@ -64,7 +61,7 @@ impl Demand<'_> {
         usize::try_from(share).map_or(self.partitions, |share| share.min(self.partitions))
     }
 
-    /// The highest level that fits; at the highest of all, every node holds every partition.
+    /// Binary search for the highest level that `fits`. At the upper bound, every node holds every partition.
     fn highest_level(&self, fits: impl Fn(u128) -> bool) -> u128 {
         let (mut low, mut high) = (0, (self.partitions as u128) << LEVEL_BITS);
         while low < high {
@@ -79,8 +76,8 @@ impl Demand<'_> {
     }
 }
 
-/// Gives out one by one what is missing from `wanted`: first to those that hold more than they have
-/// been given, so that it need not move.
+/// Distributes the remainder up to `wanted` one at a time, first to those that hold more than they were given, which
+/// avoids moves.
 fn give_rest(given: &mut [usize], room: &[usize], held: &[usize], wanted: usize) {
     let mut rest = wanted.saturating_sub(given.iter().sum());
     let mut order: Vec<usize> = (0..given.len()).collect();

@@ -44,9 +44,9 @@ fn one_node_is_a_layout_with_one_copy_and_none_is_refused() {
     assert!(first(&[]).is_err());
 }
 
-// -- the next layout ------------------------------------------------------------------------------
+// Planning the next layout.
 
-/// A layout of 2^10 partitions, so that the tests are quick.
+/// A layout with 2^10 partitions, to keep the tests fast.
 fn small(nodes: &[StorageNode]) -> Layout {
     first_of(10, nodes).expect("there are nodes")
 }
@@ -58,8 +58,7 @@ fn loads(layout: &Layout, nodes: &[StorageNode]) -> Vec<usize> {
     nodes.iter().map(holds).collect()
 }
 
-/// What each node should hold, by a slow and plain way: pour a little into every vessel that is not
-/// full, until all is poured.
+/// Reference implementation of the target loads: water-filling in small increments.
 fn expected(nodes: &[StorageNode], partitions: usize) -> Vec<f64> {
     let weighty = nodes.iter().filter(|node| node.weight > 0);
     let mut zones: Vec<&str> = weighty.clone().map(|node| node.zone.as_str()).collect();
@@ -83,12 +82,12 @@ fn expected(nodes: &[StorageNode], partitions: usize) -> Vec<f64> {
             poured[at] += drop;
             rest -= drop;
         }
-        assert!(rest < before, "there is room");
+        assert!(rest < before, "no capacity is left");
     }
     poured
 }
 
-/// Checks everything that is promised of a next layout but how much moves.
+/// Plans the next layout, and checks every guarantee except minimal movement.
 fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
     let layout = next(current, nodes).expect("there are nodes");
     let mut reversed = nodes.to_vec();
@@ -122,9 +121,8 @@ fn check(current: &Layout, nodes: &[StorageNode]) -> Layout {
     layout
 }
 
-/// How many copies have to move at least for the loads to become what they are, by a slow and plain
-/// way: a flow from nodes over zones to partitions in which a copy that stays is free, made cheaper
-/// path by path.
+/// Reference lower bound on the moves needed to reach these loads: a minimum-cost flow from nodes through zones to
+/// partitions, in which a replica that stays is free.
 fn least(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
     let zones: Vec<&str> = nodes.iter().map(|node| node.zone.as_str()).collect();
     let mut names = zones.clone();
@@ -152,7 +150,7 @@ fn least(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
                     let stays = current.holds(node.id, *partition);
                     let edge = flow.edge(2 + at, vertex, 1, i32::from(!stays));
                     if stays {
-                        // What is free is a flow of least cost, from which the paths go on.
+                        // Zero-cost flow is already minimal, so start augmenting from it.
                         flow.push(&[of_node[at], edge, of_zone, of_partition]);
                     }
                 }
@@ -162,11 +160,11 @@ fn least(current: &Layout, next: &Layout, nodes: &[StorageNode]) -> usize {
     flow.least_cost()
 }
 
-/// A flow of least cost, by shortest paths one after the other.
+/// A minimum-cost flow solver that uses successive shortest paths.
 struct Flow {
-    /// Of each vertex, its edges.
+    /// The outgoing edges of each vertex.
     out: Vec<Vec<usize>>,
-    /// Where to, how much room, and at what cost; each edge stands beside its way back.
+    /// (target, capacity, cost). Each edge is stored next to its reverse edge.
     edges: Vec<(usize, usize, i32)>,
 }
 
@@ -183,7 +181,7 @@ impl Flow {
         self.edges.len() - 2
     }
 
-    /// One unit along a path, if there is room.
+    /// Pushes one unit along a path, if it has capacity.
     fn push(&mut self, path: &[usize]) {
         if path.iter().all(|edge| self.edges[*edge].1 > 0) {
             for edge in path {
@@ -206,13 +204,13 @@ impl Flow {
                     if room > 0 && distances[at] + cost < distances[to] {
                         distances[to] = distances[at] + cost;
                         by[to] = *edge;
-                        // What became cheaper is looked at first: such paths are short.
+                        // Visit relaxed vertices first, because these paths are short.
                         waiting.push_front(to);
                     }
                 }
             }
             if distances[1] == i32::MAX {
-                return usize::try_from(total).expect("nothing costs less than nothing");
+                return usize::try_from(total).expect("the total cost is non-negative");
             }
             total += distances[1];
             let (mut path, mut at) = (Vec::new(), 1);
@@ -258,7 +256,7 @@ proptest! {
         }
     }
 
-    /// One node comes, goes, or gets another weight: what moves is what has to, not one copy more.
+    /// When one node joins, leaves or changes weight, exactly the minimum number of replicas moves.
     #[test]
     fn only_what_has_to_moves_when_one_node_changes(
         nodes in cluster(),
@@ -292,7 +290,7 @@ fn where_nothing_changes_nothing_moves() {
     assert_eq!(movement(&current, &check(&current, &nodes)), Movement::default());
 }
 
-/// Without zones, exactly what the new node holds moves, and exactly what the lost one held.
+/// Without zones, only the joining or leaving node's replicas move.
 #[test]
 fn a_node_that_comes_or_goes_moves_its_own_share_only() {
     let nodes: Vec<StorageNode> = (1..=4).map(|number| node(number, "", 1)).collect();
@@ -305,7 +303,7 @@ fn a_node_that_comes_or_goes_moves_its_own_share_only() {
     assert_eq!(loads(&back, &nodes), [1024, 1024, 1024, 0]);
 }
 
-/// With many nodes in zones copies go along chains and rings, and many of these are found at once.
+/// Many nodes in several zones exercise paths and cycles, several per round.
 #[test]
 fn only_what_has_to_moves_among_many_nodes() {
     let zones = ["a", "b", "c", "d", "e"];
@@ -325,7 +323,7 @@ fn only_what_has_to_moves_among_many_nodes() {
     }
 }
 
-/// What a lost node held comes from many others and goes to many: nobody has to do it alone.
+/// Repairing a lost node must involve many sources and many targets.
 #[test]
 fn a_node_shares_its_partitions_with_many_others() {
     let zones = ["a", "b", "c", "d", "e"];
@@ -340,7 +338,7 @@ fn a_node_shares_its_partitions_with_many_others() {
         .flat_map(|partition| after.holders(partition).collect::<Vec<_>>())
         .filter(|node| !siblings.contains(node))
         .collect();
-    // It held 31 partitions, each with two others.
+    // The lost node held 31 partitions, each with two other nodes.
     assert!(siblings.len() > 30 && heirs.len() > 10, "{} {}", siblings.len(), heirs.len());
 }
 

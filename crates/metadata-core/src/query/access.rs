@@ -1,4 +1,4 @@
-//! Who has access: the records of vaults, with what it takes to open them.
+//! Access queries: access records, wrapped keys, shares and ticket invalidation.
 
 use std::collections::BTreeSet;
 
@@ -20,45 +20,44 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// How far the clock of the member that gave a ticket may be ahead of log time for the ticket to be void at once.
+/// How far a ticket issuer's clock may be ahead of log time for its tickets still to be invalidated at once.
 const TICKET_CLOCKS_DIFFER_MS: u64 = 5000;
 /// The most previous keys that come with an entry or vault; [`earlier_keys`] gives the rest.
 const FORMER_KEYS_MAX: u32 = 1024;
 /// The most previous keys in one page of [`earlier_keys`]: about 1 MiB.
 const EARLIER_KEYS_MAX: u32 = 8192;
 
-/// The access record of a vault that is shared.
+/// The access record of a shared vault.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundVault {
-    /// The vault.
     pub vault: InodeId,
-    /// What is shared.
+    /// The kind of the vault's root inode.
     pub kind: Kind,
     /// The record; its payload is the list of members.
     pub record: FoundLeaf,
-    /// The list of sealed keys.
+    /// The encoded list of encrypted member keys.
     keys: Vec<u8>,
-    /// The log entry since which the lists that count there are these.
+    /// The log entry since which the vault has had its current chain of inherited access lists.
     pub since: u64,
-    /// Former root keys, the latest first.
+    /// Previous root keys, newest first.
     pub former_keys: Vec<FoundKey>,
-    /// Whether nobody who has lost access knows the root key.
+    /// Whether the root key is unknown to every revoked user.
     pub is_in_force: bool,
     /// The groups on the list.
     groups: Vec<ListedGroup>,
-    /// The records by which users on the list got new keys, those of each one in order.
+    /// The key rotation records of listed users, in order for each user.
     pub renewals: Vec<FoundLeaf>,
 }
 
-/// What it takes somebody to open a vault, and to write there.
+/// What a user needs to decrypt a vault and write to it.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct FoundKeys {
-    /// The root key; empty where nobody has sealed it to them.
+    /// The encrypted root key; empty if it was not encrypted for this user.
     pub sealed: Vec<u8>,
-    /// The group whose key of this generation opens it, or everybody; none where it is their own.
+    /// The group and epoch whose key decrypts it, or `EVERYBODY`. `None` for the user's own key.
     pub group: Option<(PrincipalId, u32)>,
-    /// The access record of the home of the group that gives them the highest role; none where their own place on the list
-    /// gives as much.
+    /// The home access record of the group that gives the user their highest role. `None` if their direct grant is at
+    /// least as high.
     pub cited_group: Option<LeafHash>,
 }
 
@@ -70,7 +69,7 @@ impl FoundVault {
         Ok(())
     }
 
-    /// What it takes somebody to open it.
+    /// The keys with which a user can decrypt this vault.
     pub fn keys_of(&self, tables: &impl Tables, who: PrincipalId) -> Result<FoundKeys, TableError> {
         let members: Vec<Member> = parse(Table::AccessRecords, &self.record.payload)?;
         let keys: Vec<MemberKey> = parse(Table::AccessRecords, &self.keys)?;
@@ -110,37 +109,34 @@ impl FoundVault {
     }
 }
 
-/// A former key of an inode.
+/// A previous key of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundKey {
-    /// Its generation.
     pub generation: u32,
-    /// The sealed key, and under which later one.
+    /// The key, encrypted under a later generation.
     pub key: KeptKey,
 }
 
-/// Where an access record stands that was asked for by its hash.
+/// An access record that was looked up by hash.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoundRecord {
-    /// The vault.
     pub vault: InodeId,
     /// The record; its payload is the list of members.
     pub record: FoundLeaf,
-    /// The op that put another one in its place.
+    /// The op that superseded it.
     pub replaced: Option<OpRef>,
 }
 
-/// Something that a principal has access to by a list of its own.
+/// A vault whose own access list includes a principal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Shared {
-    /// The vault.
     pub vault: FoundVault,
-    /// Since when, and as what.
+    /// The principal's role, and when it was granted.
     pub access: AccessRow,
 }
 
-/// The shared vaults that a place lies in, the nearest first, for who may read there. What is above a restricted one is for
-/// those who have access there too.
+/// The shared vaults that contain an inode, nearest first. Requires read access. Vaults above a restricted one are
+/// returned only if the caller can read them too.
 pub fn vaults(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -171,7 +167,7 @@ pub(super) fn vault_at(
     vault_with_keys(tables, vault, FORMER_KEYS_MAX)
 }
 
-/// The same with at most `count` previous keys.
+/// Like [`vault_at`], with at most `count` previous keys.
 pub(super) fn vault_with_keys(
     tables: &impl Tables,
     vault: &InodeId,
@@ -203,7 +199,8 @@ pub(super) fn vault_with_keys(
     }))
 }
 
-/// An access record by its hash, whatever took its place since. Who knows the hash has seen what was signed under it.
+/// Looks up an access record by hash, even if it is superseded. There is no access check: a caller who knows the hash
+/// has seen an op signed under it.
 pub fn access_record(
     tables: &impl Tables,
     hash: &LeafHash,
@@ -231,8 +228,8 @@ pub fn previous_record(
     expected.map_or(Ok(None), |hash| access_record(tables, &hash))
 }
 
-/// What is shared with somebody by lists of its own, after a vault; and where to go on if there is more. Others are told only
-/// of what they administer.
+/// One page of the vaults shared directly with `principal`, and the next cursor. Other callers see only the vaults that
+/// they administer.
 pub fn shared_with(
     tables: &impl Tables,
     asks: PrincipalId,
@@ -249,7 +246,7 @@ pub fn shared_with(
     let is_cut = rows.len() == limit.max(1);
     let (mut shared, mut last) = (Vec::new(), None);
     let now = log_time(tables)?;
-    // What a group has is there for all who are in it.
+    // A group's shares are visible to all its members.
     let is_member = match access::group(tables, principal)? {
         Some(group) => {
             tables.get(Table::Access, &crate::state::access_key(&asks, &group.leaf.home))?.is_some()
@@ -262,7 +259,7 @@ pub fn shared_with(
         last = Some(vault);
         let access: AccessRow = parse(Table::Access, &value)?;
         let is_over = access.until.is_some_and(|until| until <= now);
-        // What was deleted is nothing that anybody has.
+        // Deleted vaults are omitted.
         let place = crate::apply::tree::live_place(tables, &vault, None).ok();
         let is_there = place.is_some();
         let owns = place.map_or(Ok(false), |place| access::owns(tables, asks, &place.home))?;
@@ -280,7 +277,7 @@ pub fn shared_with(
     Ok((shared, last.filter(|_| is_cut)))
 }
 
-/// When somebody lost access to something for the last time, as far as that matters still.
+/// The time of a principal's latest loss of access within `LOSSES_KEPT_MS`.
 fn last_loss(tables: &impl Tables, who: &PrincipalId) -> Result<Option<u64>, TableError> {
     let now = log_time(tables)?;
     let long_ago = LogTime::from_unix_ms(now.unix_ms().saturating_sub(LOSSES_KEPT_MS));
@@ -292,14 +289,15 @@ fn last_loss(tables: &impl Tables, who: &PrincipalId) -> Result<Option<u64>, Tab
     rows.first().map(time).transpose()
 }
 
-/// Up to which `expires` the tickets of somebody are void: they were given before that person lost access to something. 0 where
-/// that is not so. What everybody has lost does not count: it was public until then, and one user could hold up all the others.
+/// A user's tickets with `expires` up to this value are invalid, because they were issued before the user lost access
+/// to something. 0 if there is no such loss. Withdrawn public grants are ignored: the data was public until then, and
+/// one user could otherwise disrupt all others.
 pub fn void_tickets(tables: &impl Tables, who: &PrincipalId) -> Result<u64, TableError> {
     let loss = last_loss(tables, who)?;
     Ok(loss.map_or(0, |time| time.saturating_add(TICKET_MS_MAX + TICKET_CLOCKS_DIFFER_MS)))
 }
 
-/// Whether somebody has lost access to something since a log time, also to what everybody could read.
+/// Whether a user has lost any access since a log time, including public access.
 pub fn has_lost_since(
     tables: &impl Tables,
     who: &PrincipalId,
@@ -309,7 +307,7 @@ pub fn has_lost_since(
     Ok(loss.is_some_and(|time| time >= since.unix_ms()))
 }
 
-/// The users and groups in whose homes somebody is on a list.
+/// The users and groups in whose homes a principal is on an access list.
 pub fn sharers(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -322,7 +320,7 @@ pub fn sharers(
     Ok(owners)
 }
 
-/// Their names, ascending.
+/// The sorted names of the [`sharers`].
 pub fn shared_by(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<String>, TableError> {
     let mut names = BTreeSet::new();
     for owner in &sharers(tables, principal)? {
@@ -332,7 +330,7 @@ pub fn shared_by(tables: &impl Tables, principal: &PrincipalId) -> Result<Vec<St
     Ok(names.into_iter().collect())
 }
 
-/// Who is meant by a user or group: the user, or everybody in the group.
+/// Expands a principal to users: the user itself, or a group's members.
 pub fn people_behind(
     tables: &impl Tables,
     principal: &PrincipalId,
@@ -347,12 +345,12 @@ pub fn people_behind(
         .collect())
 }
 
-/// How many users have fetched something that is published.
+/// The number of users who have downloaded a published item.
 pub fn downloads(tables: &impl Tables, inode: &InodeId) -> Result<u64, TableError> {
     Ok(load(tables, Table::Downloads, inode.as_bytes())?.unwrap_or(0))
 }
 
-/// Whether somebody may read the current version of a file, and if so, whether only because everybody may.
+/// Whether a user may read a file's current version, and whether only through a public grant.
 pub fn may_read(
     tables: &impl Tables,
     who: PrincipalId,
@@ -366,16 +364,16 @@ pub fn may_read(
     }
 }
 
-/// As whom somebody may read something.
+/// The source of a user's read access.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReadsAs {
-    /// As somebody whom it is shared with, or its owner.
+    /// Ownership or an access list entry.
     Member,
-    /// As everybody.
+    /// A public grant.
     Everybody,
 }
 
-/// The former keys of an inode before the one of this generation, the latest first.
+/// An inode's keys before generation `latest`, newest first.
 pub(super) fn former_keys(
     tables: &impl Tables,
     inode: &InodeId,
@@ -412,7 +410,7 @@ fn keys_before(
     rows.iter().rev().map(key).collect()
 }
 
-/// What a principal may see at a place, by the lists that count now.
+/// A principal's read access to an inode under the current access lists.
 pub(super) fn reader(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -421,7 +419,7 @@ pub(super) fn reader(
     let place = any_place(tables, inode)?;
     let reader = access::reader(tables, principal, &place, log_time(tables)?)?;
     let reader = reader.ok_or(QueryError::Denied)?;
-    // What had been removed before they came is not for them, with all that is below it.
+    // Hide subtrees that were removed before the principal gained access.
     for level in place.levels.iter().filter(|level| reader.since > 0 && !level.is_linked) {
         let state = inode_state(tables, &level.inode)?.ok_or(QueryError::NotFound)?;
         let last = last_name(tables, &level.inode, &state)?;

@@ -24,7 +24,7 @@ pub fn existed_at(tables: &impl Tables, file: &InodeId, time: LogTime) -> Result
     Ok(first.is_some_and(|first| first.time <= time))
 }
 
-/// The file that lost its name to this one.
+/// The file that this one replaced under its name.
 pub fn replaced_by(tables: &impl Tables, file: &InodeId) -> Result<Option<InodeId>, TableError> {
     let state: Option<InodeState> = load(tables, Table::Inodes, file.as_bytes())?;
     let Some(name) = state.and_then(|state| state.parent) else { return Ok(None) };
@@ -61,7 +61,7 @@ pub fn files_below_since(
     Ok((files, rows))
 }
 
-/// Whether a directory is itself shared with everybody, as a user's `public` is.
+/// Whether a directory itself has a public grant, as a user's `public` directory does.
 pub fn is_public(tables: &impl Tables, directory: &InodeId) -> Result<bool, TableError> {
     Ok(access::everybody_on(tables, directory)?.is_some())
 }
@@ -109,7 +109,6 @@ pub fn revoked_session(
     }
 }
 
-/// Whether a user is suspended.
 pub fn is_suspended(tables: &impl Tables, user: &PrincipalId) -> Result<bool, TableError> {
     Ok(suspension(tables, user)?.is_some_and(|suspension| suspension.is_suspended))
 }

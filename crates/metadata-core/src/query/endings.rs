@@ -1,4 +1,5 @@
-//! Searches the log for the ops that replaced given directory entries. The log is never cut, so this works after a purge.
+//! Searches the log for the ops that replaced given directory entries. The log is never truncated, so this works after
+//! a purge.
 
 use std::collections::BTreeSet;
 
@@ -12,13 +13,13 @@ use super::{QueryError, whereabouts};
 use crate::state::{Event, LoggedOp, OpRef, load, op_key, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// Ops that one answer examines: a few tens of milliseconds.
+/// The most ops scanned per query, which takes a few tens of milliseconds.
 const SCANNED_MAX: usize = 8192;
-/// Purge requests in one answer.
+/// The most purge requests per response.
 const PURGES_MAX: usize = 256;
 
-/// The applied ops from the sequence `from` on that replaced one of these leaves, or requested a purge at or above one of
-/// their directories; and the sequence at which to continue. Only who has seen a leaf knows its hash.
+/// The applied ops from sequence `from` on that replaced one of these leaves, or requested a purge at or above one of
+/// their directories, and the sequence at which to continue. Knowing a leaf's hash proves that the caller has seen it.
 pub fn endings(
     tables: &impl Tables,
     principal: PrincipalId,

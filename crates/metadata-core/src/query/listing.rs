@@ -1,4 +1,4 @@
-//! The names in a directory, page by page.
+//! Paginated directory listing.
 
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::object::{EntryKey, EntryLeaf, EntryState};
@@ -7,12 +7,11 @@ use super::{FoundEntry, QueryError, Want, entry, inside, is_reachable, readable}
 use crate::state::{Row, after_prefix, entry_key, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// Rows that one listing reads at most before it gives what it has, with where to go on. A name that was moved away or
-/// deleted leaves a row that is not shown, and a directory may have millions of them.
+/// The most rows that one listing reads before it returns a partial page. Moved and deleted names leave hidden rows,
+/// and a directory may have millions of them.
 pub const LISTED_ROWS_MAX: usize = 4096;
 
-/// Names of a directory in the order of their tags, after `after`; with the tag to go on after, if
-/// there may be more.
+/// One page of a directory's entries in tag order, after `after`, and the next cursor if there may be more.
 pub fn list(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -33,8 +32,7 @@ pub fn list(
         for (tag, row) in rows {
             let shown = match row.leaf.state {
                 EntryState::Live => true,
-                // What was purged under another name is gone under this one too; and what had its last name in a
-                // directory that is purged goes next.
+                // Hide an item that was purged under another name, or whose last directory is being purged.
                 EntryState::Deleted => {
                     deleted
                         && row.at.sequence >= reader.since
@@ -64,8 +62,8 @@ pub fn list(
 
 type NameRows = Vec<(NameTag, Row<EntryLeaf>)>;
 
-/// Some rows of live names, and of removed ones where they are wanted, in the order of their tags; and the tag to go on
-/// after, if there may be more.
+/// A batch of live entry rows, and tombstones if `deleted` is set, in tag order. Also returns the next cursor if there
+/// may be more.
 fn rows_after(
     tables: &impl Tables,
     directory: &InodeId,
@@ -85,7 +83,7 @@ fn rows_after(
         let found = tables.scan(*table, &from, &end, limit)?;
         if found.len() == limit {
             let last = found.last().map(|(key, _)| entry_tag(key)).transpose()?;
-            // Behind the end of one table there may be rows that were not read.
+            // This table may have unread rows, so the merged batch must end at its last tag.
             reached = reached.min(last).or(reached).or(last);
         }
         for (key, value) in found {
@@ -97,7 +95,7 @@ fn rows_after(
     Ok((rows, reached))
 }
 
-/// The tag in the key of an entry.
+/// The name tag in an entry's key.
 pub(super) fn entry_tag(key: &[u8]) -> Result<NameTag, TableError> {
     let tag = key.get(16..48).unwrap_or_default();
     NameTag::try_from(tag).map_err(|error| TableError(format!("entry key: {error}")))

@@ -1,5 +1,5 @@
-//! Any moment that is kept, read as the present is: each name had the inode that it got last before that moment, unless it
-//! had lost it by then. Rows lie under inodes, so it does not matter which directories were moved since.
+//! Point-in-time queries. At a given revision, each name points to the last inode that it received before then, unless
+//! it had been unlinked. Rows are keyed by inode, so later directory moves have no effect.
 
 use coffer_model::id::{InodeId, NameTag, PrincipalId};
 use coffer_model::log::LogEntry;
@@ -18,18 +18,18 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// The time for which a name held an inode.
+/// An interval during which a name pointed to one inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// The leaf that the name had all the while.
+    /// The entry's leaf while it was live.
     pub leaf: EntryLeaf,
-    /// The same with the op that set it.
+    /// That leaf's hash and payload, and the op that set it.
     pub began: FoundLeaf,
-    /// The leaf by which the name got the inode, where its key was sealed anew since. Its payload is left out.
+    /// The leaf that first linked the inode, if its key was rewrapped since. The payload is omitted.
     pub first: Option<FoundLeaf>,
-    /// The leaf that came next, and the op that set it; none while it lasts. Its payload is left out.
+    /// The leaf that ended the interval; `None` while it is live. The payload is omitted.
     pub ended: Option<FoundLeaf>,
-    /// How many versions the name had counted before.
+    /// The name's version count before this inode.
     pub before: u64,
 }
 
@@ -52,18 +52,18 @@ impl Holding {
                 let payload = itself.payload.clone();
                 (FoundLeaf { payload, ..began }, Some(FoundLeaf { payload: Vec::new(), ..itself }))
             }
-            // A tombstone that is not taken over yet.
+            // A tombstone that has not been migrated yet.
             None => (itself.clone(), Some(FoundLeaf { payload: Vec::new(), ..itself })),
         };
         Ok(Self { leaf, began, first, ended, before: note.before })
     }
 
-    /// The op by which the name got the inode.
+    /// The op that linked the inode under this name.
     pub fn began_at(&self) -> OpRef {
         self.first.as_ref().map_or(self.began.at, |first| first.at)
     }
 
-    /// As an answer shows it: the name alone, with what it takes to open its key.
+    /// The entry for a response, with its keys but without attributes or content.
     pub fn entry(&self, tables: &impl Tables, key: EntryKey) -> Result<FoundEntry, QueryError> {
         FoundEntry::bare(key, &self.leaf, self.began.clone(), self.before)
             .with_keys(tables, &self.leaf)
@@ -74,7 +74,7 @@ impl Holding {
     }
 }
 
-/// The revision from which on any moment can be read; none while that is being prepared.
+/// The earliest readable revision; `None` while history is still being migrated.
 pub fn history_since(tables: &impl Tables) -> Result<Option<u64>, TableError> {
     load(tables, Table::Meta, meta::HISTORY_SINCE)
 }
@@ -89,7 +89,7 @@ fn check_moment(tables: &impl Tables, at: u64) -> Result<(), QueryError> {
     }
 }
 
-/// Nobody reads what there was before they had access.
+/// Rejects a revision from before the reader gained access.
 fn had_access(reader: Reader, at: u64) -> Result<(), QueryError> {
     if at < reader.since {
         return Err(QueryError::NoHistory { since: Some(reader.since) });
@@ -113,7 +113,7 @@ pub fn revision_at(tables: &impl Tables, time: LogTime) -> Result<u64, TableErro
     Ok(from)
 }
 
-/// What a name has held, newest first: what began before the op `before`, and where to go on if there is more.
+/// One page of a name's history that began before the op `before`, newest first, and the next cursor.
 pub fn holdings(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -148,7 +148,7 @@ pub(super) fn all_before(
         let row: Option<Row<EntryLeaf>> = load(tables, table, &entry_key(key))?;
         held.extend(row.map(Holding::of).transpose()?.filter(is_before));
     }
-    // The key of what began at `before` itself comes first, and is passed over.
+    // Skip the row that began at `before` itself.
     let from = match before {
         Some(before) => after_prefix(&former_key(key, before)),
         None => entry_key(key),
@@ -161,7 +161,7 @@ pub(super) fn all_before(
     Ok(held)
 }
 
-/// What a name held at a revision, if that is kept.
+/// The inode to which a name pointed at a revision, unless it was purged.
 fn held_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holding>, TableError> {
     let before = OpRef { sequence: at, index: 0 };
     let last = all_before(tables, key, Some(before), 1)?.into_iter().next();
@@ -172,7 +172,7 @@ fn held_at(tables: &impl Tables, key: &EntryKey, at: u64) -> Result<Option<Holdi
     Ok(is_kept.then_some(last))
 }
 
-/// As [`super::walk`], at a revision.
+/// Like [`super::walk`], at a revision.
 pub fn walk_at(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -209,7 +209,7 @@ pub fn walk_at(
     Ok(steps)
 }
 
-/// As [`super::list`], at a revision.
+/// Like [`super::list`], at a revision.
 pub fn list_at(
     tables: &impl Tables,
     principal: PrincipalId,
@@ -243,15 +243,15 @@ pub fn list_at(
     Ok((entries, None))
 }
 
-/// All names that a directory has or had, each once, in the order of their tags.
+/// A merging iterator over a directory's current and past names, in tag order and without duplicates.
 struct Names {
     directory: InodeId,
-    /// For each table, the tags that were read ahead, the last one first, and where to read on; none at its end.
+    /// For each table: the prefetched tags in reverse order, and the cursor (`None` at the end).
     sources: [(Table, Vec<NameTag>, Option<NameTag>); 3],
     seen: usize,
 }
 
-/// Keys read at a time.
+/// Keys prefetched per scan.
 const READ_AHEAD: usize = 64;
 
 impl Names {
@@ -333,7 +333,7 @@ fn attrs_at(
     if current.as_ref().is_none_or(|row| row.at.sequence < at) {
         return Ok(current);
     }
-    // The newest that began before: sequences are inverted, and all numbers of `at` itself are passed over.
+    // Find the newest row from before `at`. Keys are inverted, so this skips every op of sequence `at`.
     let from = former_attrs_key(inode, OpRef { sequence: at.saturating_sub(1), index: u16::MAX });
     let end = after_prefix(&entry_key(&EntryKey { directory: *inode, tag: ATTRS_TAG }));
     let rows = tables.scan(Table::Former, &from, &end, 1)?;
@@ -362,7 +362,7 @@ fn head_at(
     Ok((!is_pruned).then_some(row))
 }
 
-/// The state of what a name once held, if it is kept.
+/// The state of an inode, unless it was purged.
 pub(super) fn kept_state(
     tables: &impl Tables,
     inode: &InodeId,

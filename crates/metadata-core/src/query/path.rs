@@ -13,7 +13,7 @@ use crate::apply::Stop;
 use crate::apply::tree::any_place;
 use crate::tables::Tables;
 
-/// Administrators of one enclosing list whose shares are searched.
+/// The most admins per enclosing access list whose shares are searched.
 const ADMINS_MAX: usize = 16;
 
 /// The current path to an inode, or its last one if it was removed.
@@ -23,7 +23,7 @@ pub struct FoundPath {
     pub root: InodeId,
     /// The entries from there, each as it was while live. The inode's own has its attributes and current version.
     pub steps: Vec<FoundEntry>,
-    /// Whether the inode has a name.
+    /// Whether the inode and all its ancestors are linked.
     pub is_linked: bool,
     /// Whether it and all directories above it have one.
     pub is_live: bool,

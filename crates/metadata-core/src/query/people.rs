@@ -1,4 +1,4 @@
-//! The users and groups of a cluster, with what their homes use.
+//! Lists the cluster's users and groups, with their usage and quotas.
 
 use coffer_model::access::Member;
 use coffer_model::id::{InodeId, PrincipalId};
@@ -14,29 +14,26 @@ use crate::tables::{Table, TableError, Tables};
 /// A user or group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Registrant {
-    /// The name.
     pub name: String,
-    /// The id.
     pub principal: PrincipalId,
     /// The root of the home.
     pub home: InodeId,
-    /// Whether it is a group.
     pub is_group: bool,
     /// Whether an administrator has suspended the user.
     pub is_suspended: bool,
-    /// What the home uses.
+    /// The home's usage.
     pub used: Usage,
-    /// How many bytes it may use; none: no limit.
+    /// The home's quota in bytes; `None` if unlimited.
     pub quota: Option<u64>,
 }
 
-/// Users and groups after a name, in the order of their names.
+/// One page of users and groups after the name `after`, sorted by name.
 pub fn registrants(
     tables: &impl Tables,
     after: &str,
     limit: usize,
 ) -> Result<Vec<Registrant>, TableError> {
-    // No name has a zero, so this is the first key behind the name.
+    // Names contain no zero byte, so this is the first key after the name.
     let from = if after.is_empty() { Vec::new() } else { [after.as_bytes(), b"\0"].concat() };
     let mut found = Vec::new();
     for table in [Table::Users, Table::Groups] {

@@ -1,4 +1,4 @@
-//! What storage nodes ask: what they should hold, and what they may forget.
+//! Queries for storage nodes: which chunks a node must hold, and which it may garbage collect.
 
 use coffer_model::id::{ChunkId, InodeId, NodeId};
 use coffer_model::layout::{Layout, Partition};
@@ -10,28 +10,28 @@ use crate::query::belongs_to;
 use crate::state::{Layouts, after_prefix, load, meta, parse, row_key};
 use crate::tables::{Table, TableError, Tables};
 
-/// The most ranges one answer of [`rows_of`] looks into: a node may hold tens of thousands of
-/// partitions with nothing in them, or a chunk may stand in as many files.
+/// The most range scans in one call of [`rows_of`]. A node may have tens of thousands of empty partitions, and a chunk
+/// may be referenced by as many files.
 const ROWS_SCANS_MAX: usize = 1024;
 
-/// The layouts by which nodes hold chunks, once there is a cluster.
+/// The current and unretired layouts. `None` before bootstrap.
 pub fn layouts(tables: &impl Tables) -> Result<Option<Layouts>, TableError> {
     Layouts::load(tables)
 }
 
-/// The last proof of every storage node, also those of layouts that are not in force any more.
+/// Each storage node's latest share proof, even if it is for a previous layout.
 pub fn proofs(tables: &impl Tables) -> Result<Vec<ShareProof>, TableError> {
     let rows = tables.scan(Table::Proofs, &[], &[u8::MAX; 17], usize::from(u16::MAX))?;
     rows.iter().map(|(_, value)| parse(Table::Proofs, value)).collect()
 }
 
-/// How many rows commits have made so far: the last feed position given.
+/// The last assigned feed position.
 pub fn feed_position(tables: &impl Tables) -> Result<u64, TableError> {
     Ok(load(tables, Table::Meta, meta::FEED)?.unwrap_or(0))
 }
 
-/// The rows of a node's partitions after a position, by any of the layouts, in order of commit; where
-/// to go on, and whether there is more now.
+/// The feed rows after a position that any of the layouts assigns to a node, in commit order. Also returns the next
+/// position and whether more rows are available.
 pub fn feed(
     tables: &impl Tables,
     layouts: &[Layout],
@@ -64,10 +64,9 @@ pub fn feed_rows(
     tables.scan(Table::Feed, &from, &to, limit)?.iter().map(row).collect()
 }
 
-/// The chunks of a node's partitions after a chunk, by any of the layouts, in order of their ids, each
-/// once, with the first of its rows (whose length is what a user said: only the chunk itself proves
-/// one); and up to where was looked, if that is not the end. What lies in other partitions is passed
-/// over unread.
+/// The chunks after `after` that any of the layouts assigns to a node, in ID order, and the next cursor unless the end
+/// was reached. Each chunk appears once, with its first row. That row's length is the user's claim, which only the
+/// chunk itself can confirm. Other partitions are not read.
 pub fn rows_of(
     tables: &impl Tables,
     layouts: &[Layout],
@@ -92,7 +91,7 @@ pub fn rows_of(
             let full = scanned.len() == wanted;
             for (_, value) in scanned {
                 let row: ChunkRow = parse(Table::Rows, &value)?;
-                // The other rows of the same chunk need not be read.
+                // Skip the chunk's other rows.
                 from = after_prefix(row.chunk.as_bytes());
                 looked = Some(row.chunk);
                 if rows.last().is_none_or(|before| before.chunk != row.chunk) {
@@ -108,7 +107,7 @@ pub fn rows_of(
     Ok((rows, None))
 }
 
-/// Up to `limit` files that name a chunk, each with the name of the user or group whose home it is in.
+/// Up to `limit` files that reference a chunk, each with the name of its home's owner.
 pub fn files_of(
     tables: &impl Tables,
     chunk: &ChunkId,
@@ -116,7 +115,7 @@ pub fn files_of(
 ) -> Result<Vec<(InodeId, Option<String>)>, TableError> {
     let (from, end) = (row_key(chunk, 0), after_prefix(chunk.as_bytes()));
     let mut files: Vec<(InodeId, Option<String>)> = Vec::new();
-    // A file may name it in several versions.
+    // A file may reference the chunk in several versions.
     for (_, value) in tables.scan(Table::Rows, &from, &end, limit)? {
         let ChunkRow { inode, .. } = parse(Table::Rows, &value)?;
         if files.iter().any(|(known, _)| *known == inode) {
@@ -135,8 +134,8 @@ pub fn files_of(
     Ok(files)
 }
 
-/// Those of the chunks that nothing needs at a node: no row names them; or no layout gives them to the
-/// node, and whoever the layout in force gives them to has proven to hold them.
+/// The chunks that a node may delete: those that are unreferenced, and those that no layout assigns to it and that
+/// their current holders have proven to hold.
 pub fn releasable(
     tables: &impl Tables,
     layouts: &Layouts,
@@ -153,7 +152,7 @@ pub fn releasable(
     Ok(free)
 }
 
-/// Whether every node that the layout in force gives the chunk to has proven all of its rows.
+/// Whether every holder in the current layout has a proof that covers all of the chunk's rows.
 fn proven(tables: &impl Tables, layouts: &Layouts, chunk: &ChunkId) -> Result<bool, TableError> {
     for holder in layouts.in_force().nodes_of(chunk) {
         let Some(position) = layouts.proven(tables, holder)? else { return Ok(false) };
@@ -176,9 +175,9 @@ fn holds(layouts: &[Layout], node: NodeId, chunk: &ChunkId) -> bool {
     layouts.iter().any(gives)
 }
 
-/// The first and the last possible chunk of each run of partitions that are a node's by any layout.
+/// The first and last chunk ID of each contiguous run of partitions that any layout assigns to a node.
 fn ranges(layouts: &[Layout], node: NodeId) -> Vec<(ChunkId, ChunkId)> {
-    // A cluster's layouts all have the same partitions.
+    // All layouts of a cluster have the same partitions.
     let Some(layout) = layouts.first() else { return Vec::new() };
     let shift = 16 - layout.partition_bits();
     let mut ranges: Vec<(u16, u16)> = Vec::new();

@@ -1,4 +1,4 @@
-//! What the administrators have ordered, and what is due by it.
+//! Cluster policy that administrators set (retention, quotas, purge hold), and the purges that are due under it.
 
 use coffer_model::id::InodeId;
 use coffer_model::order::RETENTION_MS;
@@ -9,23 +9,23 @@ use crate::query::{core_version, log_time};
 use crate::state::{CORE_VERSION_RETENTION, Usage, load, meta, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// Homes that are looked at in one step.
+/// Homes read per scan.
 const HOMES_AT_ONCE: usize = 1000;
 
-/// What counts for the whole cluster.
+/// Cluster-wide settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Policy {
-    /// Number of the last order; 0 before there is one.
+    /// The number of the last order; 0 if there is none.
     pub order_number: u64,
-    /// How long what was deleted stays, in ms of log time.
+    /// The retention period, in ms of log time.
     pub retention_ms: u64,
-    /// Bytes a home may use that has no quota of its own; none: no limit.
+    /// The quota in bytes of homes without their own; `None` if unlimited.
     pub default_quota: Option<u64>,
     /// How long a purge request or a changed retention rule waits, in ms of log time.
     pub hold_ms: u64,
 }
 
-/// What counts now.
+/// The current policy.
 pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
     Ok(Policy {
         order_number: load(tables, Table::Meta, meta::ORDER_NUMBER)?.unwrap_or(0),
@@ -35,7 +35,7 @@ pub fn policy(tables: &impl Tables) -> Result<Policy, TableError> {
     })
 }
 
-/// How many bytes a home may use, by its own quota or that of all homes; none: no limit.
+/// A home's effective quota in bytes: its own, or the default. `None` if unlimited.
 pub fn quota(tables: &impl Tables, home: &InodeId) -> Result<Option<u64>, TableError> {
     match load(tables, Table::Quotas, home.as_bytes())? {
         Some(own) => Ok(Some(own)),
@@ -43,7 +43,7 @@ pub fn quota(tables: &impl Tables, home: &InodeId) -> Result<Option<u64>, TableE
     }
 }
 
-/// How many homes have used more than this part of what they may, in percent.
+/// The number of homes that use more than `percent` of their quota.
 pub fn nearly_full_homes(tables: &impl Tables, percent: u64) -> Result<u64, TableError> {
     let (mut from, end, mut count) = (Vec::new(), [u8::MAX; 17], 0);
     loop {
@@ -62,11 +62,10 @@ pub fn nearly_full_homes(tables: &impl Tables, percent: u64) -> Result<u64, Tabl
     }
 }
 
-/// Inodes whose purge is due or has begun, the longest gone first. Each takes as many steps as it takes
-/// until it is no longer among them.
+/// Inodes whose purge is due or in progress, oldest first. An inode stays in this list until its last purge step.
 pub fn purgeable(tables: &impl Tables, limit: usize) -> Result<Vec<InodeId>, TableError> {
     let retention_ms = policy(tables)?.retention_ms;
-    // The first moment that is not due: what has been gone since before it is.
+    // Inodes unlinked before this time are due.
     let mut end = log_time(tables)?.unix_ms().saturating_sub(retention_ms);
     if core_version(tables)? >= CORE_VERSION_RETENTION {
         // Purges that have begun, and the contents of purged directories, are queued at time 0.
@@ -79,12 +78,12 @@ pub fn purgeable(tables: &impl Tables, limit: usize) -> Result<Vec<InodeId>, Tab
     rows.iter().map(|(key, _)| inode(key)).collect()
 }
 
-/// How many inodes exist that were deleted or replaced.
+/// The number of deleted or replaced inodes that have not been purged.
 pub fn deleted_inodes(tables: &impl Tables) -> Result<u64, TableError> {
     Ok(load(tables, Table::Meta, meta::DELETED)?.unwrap_or(0))
 }
 
-/// From when on in log time there is something to purge; none if nothing is deleted.
+/// The log time at which the next purge is due; `None` if the queue is empty.
 pub fn next_purge(tables: &impl Tables) -> Result<Option<LogTime>, TableError> {
     let first = tables.scan(Table::Deleted, &[], &[u8::MAX; 25], 1)?;
     let Some((key, _)) = first.first() else { return Ok(None) };

@@ -20,10 +20,10 @@ use crate::tables::{Table, TableError, Tables};
 
 /// Rules on one page.
 const RULES_PAGE: usize = 256;
-/// Manifest pages that one answer reads, about a terabyte of content. Beyond them, files count as having no history.
+/// The most manifest pages read per query, covering about a terabyte. Further files are reported as having no history.
 const PAGES_MAX: usize = 1 << 14;
 
-/// Previous names that are counted for one item. They stay as long as the item does.
+/// The most previous names counted per item. They are kept as long as the item is.
 const LEFT_NAMES_MAX: usize = 256;
 
 /// The ops that made a home's purge requests and, after the directory `after`, its rules; and where to continue.
@@ -53,7 +53,7 @@ pub fn retention_ops(
     Ok((ops, last.map(|(key, _)| parse(Table::Rules, &key[prefix.len()..])).transpose()?))
 }
 
-/// What the history of one page of a directory's items is charged.
+/// The quota used by the history of one page of a directory's items.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistorySize {
     /// Previous versions, predecessors and previous attributes of existing items.
@@ -62,7 +62,7 @@ pub struct HistorySize {
     pub trash_bytes: u64,
     /// Existing subdirectories, whose contents are not included.
     pub directories: Vec<InodeId>,
-    /// Deleted subdirectories, likewise.
+    /// Deleted subdirectories, whose contents are not included.
     pub deleted_directories: Vec<InodeId>,
     /// The cursor of the next page; empty after the last.
     pub next: Vec<u8>,

@@ -1,4 +1,4 @@
-//! What was removed or replaced below a directory, the last first.
+//! Trash listing: removed and replaced items below a directory, most recent first.
 
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::PATH_DEPTH_MAX;
@@ -15,28 +15,28 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// Rows read at a time.
+/// Rows read per scan.
 const STEP: usize = 64;
 
-/// Something that has lost its name.
+/// A deleted or replaced item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trashed {
-    /// The names that lead to it from the directory that was asked about, the outermost first; its own is the last.
+    /// The path from the queried directory to the item, outermost first.
     pub steps: Vec<FoundEntry>,
-    /// The leaf that took its name away, and the op that set it.
+    /// The leaf that unlinked it, and the op that set that leaf.
     pub ended: FoundLeaf,
-    /// Log time since when it has had no name; retention is counted from here.
+    /// When it was unlinked, which starts its retention period.
     pub since: LogTime,
-    /// Whether its name holds something else now.
+    /// Whether its name has been reused.
     pub replaced: bool,
 }
 
-/// Where a list of the trash goes on.
+/// A pagination cursor for the trash listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TrashPlace {
-    /// Log time since when the last one had no name.
+    /// When the last listed item was unlinked.
     pub since: LogTime,
-    /// The last one.
+    /// The last listed item.
     pub inode: InodeId,
 }
 
@@ -60,7 +60,7 @@ pub fn trash(
     };
     // A group's administrators see that a restricted folder was removed, but nothing inside it.
     let owns = crate::access::owns(tables, principal, &home)?;
-    // Earlier core versions omit every item whose name was reused, and their members must give the same answer.
+    // Earlier core versions omit every item whose name was reused, and all members must return the same result.
     let has_predecessors = core_version(tables)? >= CORE_VERSION_CONTINUITY;
     let is_trash = |item: &Trashed, inode: &InodeId| match has_predecessors {
         true => is_version(tables, inode).map(|is_version| !is_version),
@@ -105,7 +105,7 @@ fn place(key: &[u8]) -> Result<TrashPlace, TableError> {
     Ok(TrashPlace { since, inode: InodeId::from_bytes(inode) })
 }
 
-/// One of the trash, if it lies below the directory.
+/// Loads a trash item, if it is below the directory.
 fn trashed(
     tables: &impl Tables,
     directory: &InodeId,
@@ -134,7 +134,7 @@ fn trashed(
     Ok(None)
 }
 
-/// The name of an inode, or the last it had; none for the root of a home, and for what has lost its directory.
+/// An inode's current or last entry. `None` for a home's root, and for an inode whose directory was purged.
 pub(crate) fn last_name(
     tables: &impl Tables,
     inode: &InodeId,
@@ -156,7 +156,7 @@ pub(crate) fn last_name(
     Ok(row.map(|row| (name, row)))
 }
 
-/// An entry as it was while the name held its inode.
+/// An entry as it was while live.
 pub(super) fn while_live(
     tables: &impl Tables,
     key: EntryKey,

@@ -1,4 +1,4 @@
-//! Where a file or directory is now, whatever names it has had.
+//! Finds an inode's current name and ancestors, regardless of renames.
 
 use coffer_model::id::{InodeId, PrincipalId};
 use coffer_model::name::PATH_DEPTH_MAX;
@@ -9,18 +9,17 @@ use super::{FoundLeaf, QueryError, found, readable};
 use crate::state::{Row, entry_key, load};
 use crate::tables::{Table, Tables};
 
-/// Where something is.
+/// An inode's current name and ancestors.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Whereabouts {
-    /// The name that leads to it; none if it was removed itself, and for the root of a home.
+    /// Its entry; `None` for an unlinked inode or a home's root.
     pub name: Option<(EntryKey, FoundLeaf)>,
-    /// The directories above, the nearest first.
+    /// Its ancestors, nearest first.
     pub above: Vec<InodeId>,
-    /// Whether neither it nor any of them was removed.
+    /// Whether it and all its ancestors are linked.
     pub is_live: bool,
 }
 
-/// Where a file or directory is now.
 pub fn whereabouts(
     tables: &impl Tables,
     principal: PrincipalId,

@@ -11,7 +11,7 @@ use crate::tables::{Table, TableError, Tables};
 
 /// The tables that hold names. A cursor is an index into them, followed by the key to continue at.
 const TABLES: [Table; 3] = [Table::Entries, Table::Removed, Table::Former];
-/// Rows that one page reads.
+/// The most rows read per page.
 const PAGE_ROWS: usize = 256;
 
 /// A page of items. It can be empty without being the last.

@@ -17,11 +17,11 @@ use crate::state::{
 };
 use crate::tables::{Table, TableError, Tables};
 
-/// How long an editor's backup lives at most. A renamed file that a user deletes later belongs in the trash.
+/// The longest lifetime of an editor's backup file. A renamed file that is deleted later belongs in the trash.
 const BACKUP_MS_MAX: u64 = 10 * 60 * 1000;
-/// Previous names that are read for one file. A backup has had few.
+/// The most previous names read per file. A backup has few.
 const LEFT_NAMES_MAX: usize = 64;
-/// Renames that are followed to find the current file. Beyond them, it is taken to exist.
+/// The most renames followed to find the current file. Beyond that, it is assumed to exist.
 const RENAMES_MAX: usize = 8;
 /// Later than every op.
 const NOW: OpRef = OpRef { sequence: u64::MAX, index: u16::MAX };
@@ -32,7 +32,7 @@ pub(crate) struct Predecessor {
     pub(crate) name: EntryKey,
     /// The op that gave it that name.
     pub(crate) began: OpRef,
-    /// When it lost its last name.
+    /// When it was unlinked.
     pub(crate) ended: Event,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Predecessor {
 pub(crate) enum Successor {
     Exists,
     Deleted(Event),
-    /// It was deleted at the time in question, and has been restored since.
+    /// It had been deleted at the queried time, and has been restored since.
     Restored,
     /// It was purged, or a file in between was.
     Purged,
@@ -52,7 +52,7 @@ pub(crate) fn is_version(tables: &impl Tables, inode: &InodeId) -> Result<bool, 
     predecessor(tables, inode)?.map_or(Ok(false), |it| Ok(it.deleted(tables)?.is_none()))
 }
 
-/// None for an inode that has a name, or was deleted rather than replaced.
+/// Returns `None` for an inode that is linked, or was deleted rather than replaced.
 pub(crate) fn predecessor(
     tables: &impl Tables,
     inode: &InodeId,
@@ -64,7 +64,7 @@ pub(crate) fn predecessor(
 }
 
 impl Predecessor {
-    /// Since when it is trash; none while it is a version.
+    /// When it became trash; `None` while it is still a version.
     pub(crate) fn deleted(&self, tables: &impl Tables) -> Result<Option<Event>, TableError> {
         Ok(match self.successor(tables, NOW)? {
             Successor::Exists | Successor::Restored => None,
@@ -93,7 +93,7 @@ impl Predecessor {
             match fate(tables, &holder.leaf.inode)? {
                 Fate::Purged => return Ok(Successor::Purged),
                 Fate::Deleted(ended) if ended.at < before => return Ok(Successor::Deleted(ended)),
-                // What took its place has no row any more.
+                // The file that replaced it has no row left.
                 Fate::Saved(saved) if saved.ended.at < before && saved.name == name => {
                     return Ok(Successor::Purged);
                 }
@@ -136,7 +136,7 @@ fn last_holder(
     rows.first().map(|(_, value)| parse(Table::Former, value)).transpose()
 }
 
-/// What became of an inode's last name.
+/// How an inode's last name ended, if it has.
 enum Fate {
     Linked,
     Saved(Predecessor),

@@ -30,13 +30,12 @@ const PAUSE_MS_MAX: u64 = 30 * DAY_MS;
 pub struct PurgeRequest {
     /// The root of the home.
     pub home: InodeId,
-    /// The op that made it. Only what ended before is removed.
+    /// The op that requested it. Only history that ended earlier is removed.
     pub made: Event,
-    /// Who signed it.
     pub author: PrincipalId,
-    /// Whose history.
+    /// The directory or name whose history is purged.
     pub target: PurgeTarget,
-    /// Which parts of it.
+    /// Whether trash, versions or both are purged.
     pub parts: PurgeParts,
 }
 
@@ -47,7 +46,7 @@ impl PurgeRequest {
     }
 }
 
-/// The last decision about the rule of a directory.
+/// The latest change to a directory's retention rule.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub(crate) struct DirectoryRule {
     pub(crate) made: Event,
@@ -85,7 +84,7 @@ pub(crate) fn next_overdue(
     first.map(|(key, _)| parse(Table::Rules, &key[OVERDUE.len()..])).transpose()
 }
 
-/// Notes that a directory's listings lack an item between two ops.
+/// Records that a directory's listings lack an item between two ops.
 pub(crate) fn note_gap<T: Tables>(
     tables: &mut Overlay<T>,
     directory: &InodeId,
@@ -171,7 +170,7 @@ pub(crate) fn next_home_with_rules(
     first.map(|(key, _)| parse(table, &key[prefix.len()..])).transpose()
 }
 
-/// Removes a request whose hold has passed; says whether there was one.
+/// Removes a request whose hold has passed. Returns whether there was one.
 pub(crate) fn finish<T: Tables>(
     tables: &mut Overlay<T>,
     home: &InodeId,

@@ -17,11 +17,11 @@ use crate::tables::{Table, TableError, Tables};
 /// A walk over a subtree, or over all homes with rules, in bounded steps. The tables may change between steps.
 #[derive(Debug)]
 pub struct Scan {
-    /// What is left to do; the last is next.
+    /// Remaining tasks; the last one runs next.
     stack: Vec<Task>,
 }
 
-/// One page of work. Keys say where to continue.
+/// One page of work, with the cursor at which it resumes.
 #[derive(Debug)]
 enum Task {
     Homes { after: Option<InodeId> },
@@ -52,12 +52,11 @@ impl Scan {
         Self { stack }
     }
 
-    /// Whether it has reached its end.
     pub fn is_done(&self) -> bool {
         self.stack.is_empty()
     }
 
-    /// Does up to `tasks` pages of work, and gives at most that many ops. They must be applied before the next call.
+    /// Runs up to `tasks` tasks, and returns at most that many ops. They must be applied before the next call.
     pub fn advance(
         &mut self,
         tables: &impl Tables,
@@ -90,7 +89,7 @@ impl Scan {
                     ops.extend(self.records(tables, inode, (table, &from), newer)?);
                 }
                 Some(Task::Uploads { from }) => self.uploads(tables, &from)?,
-                // The end of a request must not overtake the ops that rely on it.
+                // `FinishPurge` must not overtake the ops that rely on the request.
                 Some(task @ Task::Propose(SystemOp::FinishPurge { .. })) if !ops.is_empty() => {
                     self.stack.push(task);
                     break;
@@ -199,7 +198,7 @@ pub fn unfinished(tables: &impl Tables, limit: usize) -> Result<Vec<SystemOp>, T
         };
         let inode: InodeId = parse(Table::Collections, &key[..size_of::<InodeId>()])?;
         from = after_prefix(inode.as_bytes());
-        // Marks without a state belong to a purge.
+        // Marks without a collection state belong to an inode that is being purged.
         ops.extend((key == inode.as_bytes()).then_some(SystemOp::Collect { inode }));
     }
     Ok(ops)

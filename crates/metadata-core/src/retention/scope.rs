@@ -1,4 +1,4 @@
-//! Decides what may be removed of one inode, from the rules and purge requests above it.
+//! Decides which of an inode's history may be removed, from the retention rules and purge requests of its ancestors.
 
 use coffer_model::id::InodeId;
 use coffer_model::log::LogEntry;
@@ -16,7 +16,7 @@ use crate::query::{Holding, is_suspended, last_name, log_time, policy};
 use crate::state::{Event, InodeState, OpRef, Row, after_prefix, left_name, load, parse};
 use crate::tables::{Table, TableError, Tables};
 
-/// What applies to the history of an inode.
+/// The retention rules and purge requests that apply to one inode.
 pub(crate) struct Scope {
     pub(crate) home: InodeId,
     now: LogTime,
@@ -25,9 +25,10 @@ pub(crate) struct Scope {
     has_rules: bool,
     /// The nearest rule.
     rule: Option<RetentionRule>,
-    /// Whether nothing expires for now: a rule above is within its hold or by a suspended user, or all rules are paused.
+    /// Whether expiry is paused: an ancestor's rule is within its hold or was set by a suspended user, or all rules are
+    /// paused.
     is_paused: bool,
-    /// When the inode or a directory above it last got its name.
+    /// When the inode or an ancestor was last linked or moved.
     moved: LogTime,
     /// When the inode, its last successor or the nearest deleted directory above it was deleted.
     deleted: Option<Event>,
@@ -41,7 +42,7 @@ pub(crate) struct Scope {
 }
 
 impl Scope {
-    /// None for an inode that does not exist, or that the purge of a directory has reached.
+    /// Returns `None` if the inode does not exist, or an ancestor's purge has reached it.
     pub(crate) fn of(tables: &impl Tables, inode: &InodeId) -> Result<Option<Self>, TableError> {
         let Some(place) = find_place(tables, inode)? else { return Ok(None) };
         let (home, now, policy) = (place.home, log_time(tables)?, policy(tables)?);
@@ -82,7 +83,7 @@ impl Scope {
             let saved_as = own.map_or(name, |own| own.name);
             let ended = held.ended.as_ref().filter(|_| own.is_none());
             scope.deleted = scope.deleted.or(ended.map(|end| Event { at: end.at, time: end.time }));
-            // What came here after a request is not part of it.
+            // A request does not cover items that were moved here after it.
             requests.retain(|request| began.at < request.made.at);
             for EntryKey { directory, tag } in [name, saved_as] {
                 scope.cover(&requests, PurgeTarget { directory, tag: Some(tag) });
@@ -100,8 +101,8 @@ impl Scope {
         Ok(Some(scope))
     }
 
-    /// A predecessor shares the fate of its successor. Requests count it as it was listed when they were made; if the
-    /// successor is purged first, either kind removes it.
+    /// A predecessor is purged together with its successor. A request treats it as a version or as trash according to
+    /// how it was listed at the time. If the successor is purged first, either kind of request removes it.
     fn follow_successor(&mut self, tables: &impl Tables) -> Result<(), TableError> {
         let Some(predecessor) = &self.predecessor else { return Ok(()) };
         if let Some(request) = self.purges_trash.filter(|at| predecessor.ended.at < *at) {
@@ -140,7 +141,7 @@ impl Scope {
             || self.rule.is_some() && self.has_expired(began, ended.time)
     }
 
-    /// Whether a partial version that was last written then may be removed. No rule keeps one.
+    /// Whether a partial version, last changed at `written`, may be removed. Rules never keep partial versions.
     pub(crate) fn may_prune_staged(&self, written: Event) -> bool {
         Some(written.at) < self.purges_versions
             || self.rule.is_some()
@@ -249,7 +250,7 @@ fn holding(tables: &impl Tables, inode: &InodeId) -> Result<Option<Holding>, Tab
     last_name(tables, inode, &state)?.map(|(_, row)| Holding::of(row)).transpose()
 }
 
-/// When an inode got its first name.
+/// When an inode was first linked.
 fn created(tables: &impl Tables, inode: &InodeId) -> Result<LogTime, TableError> {
     let own = inode.as_bytes();
     let began = match tables.scan(Table::LeftNames, own, &after_prefix(own), 1)?.first() {

@@ -1,5 +1,5 @@
-//! Who may do what (A44, A45): every role tries every op on every kind of object of a home, and every
-//! question. There is no op yet that gives somebody a role, so these tests write it into the tables.
+//! Authorisation (A44, A45): runs every op and query on a home under each role. The roles are written directly into the
+//! tables.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn grant(cluster: &mut Cluster, home: InodeId, principal: PrincipalId, role: Rol
     cluster.tables.write(changes);
 }
 
-/// Alice's home with a directory, files and something deleted; and what Bob is there.
+/// Alice's home with a directory, files and a deleted file, in which Bob has `role`.
 fn scene(role: Option<Role>) -> (Cluster, User, User) {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
@@ -101,7 +101,7 @@ fn writing_takes_a_writer() {
             let reply = cluster.submit(&bob.sign(&cluster, &draft));
             if role >= Some(Role::Writer) {
                 assert_eq!(applied(&reply), 1, "{what} as {role:?}");
-                // Whoever writes, the home pays.
+                // The home is charged, not the writer.
                 assert_eq!(query::usage(&cluster.tables, &bob.home).unwrap().inodes, 1);
             } else {
                 let Reply::Bundle { outcomes, .. } = reply else { panic!("{what}: {reply:?}") };
@@ -153,14 +153,14 @@ fn seeing_takes_a_reader() {
         }
         let gone = query::write_home(tables, alice.principal, &inode("gone"));
         assert!(matches!(gone, Err(QueryError::NotFound)), "{gone:?}");
-        // Whoever checks signatures needs users and sessions; nobody gets a keyring that way.
+        // User and session records are readable for signature checks, but without the keyring.
         let user = query::object(tables, who, &Object::User(alice.name.clone())).unwrap().unwrap();
         assert_eq!(user.payload, b"");
         assert!(query::object(tables, who, &Object::Session(alice.certificate)).unwrap().is_some());
     }
 }
 
-/// Somebody who may write in two homes can still not move anything from one to the other.
+/// Write access to two homes does not allow moving items between them.
 #[test]
 fn nothing_leaves_its_home() {
     type Make = fn(&Cluster, &User, &mut Draft);
@@ -186,12 +186,12 @@ fn nothing_leaves_its_home() {
     }
 }
 
-/// A29, A44: an inode's id is not a way in. Bob names Alice's inode in a place of his own.
+/// A29, A44: knowing an inode's ID grants no access. Bob tries to link Alice's inode into his own home.
 #[test]
 fn an_id_that_is_known_opens_nothing() {
     let (mut cluster, alice, mut bob) = scene(None);
     let mut draft = Draft::new();
-    // A name of Bob's that points at Alice's file.
+    // Bob tries to point one of his entries at Alice's file.
     draft.create_file(&cluster, key(bob.home, "mine"), inode("mine"), &[]);
     bob.act(&mut cluster, &draft);
     let row = cluster.entry(&key(bob.home, "mine")).unwrap();
@@ -204,7 +204,7 @@ fn an_id_that_is_known_opens_nothing() {
     let reply = cluster.submit(&bob.sign(&cluster, &draft));
     let Reply::Bundle { outcomes, .. } = reply else { panic!("{reply:?}") };
     assert!(matches!(outcomes[..], [Err(Rejection::Invalid(_))]), "{outcomes:?}");
-    // Walking down from Bob's home, by the tags of Alice's names.
+    // Resolve Alice's name tags from Bob's home.
     let tags = [key(alice.home, "docs").tag];
     let steps = query::walk(&cluster.tables, bob.principal, &bob.home, &tags, &Want::default());
     assert_eq!(steps.unwrap(), []);

@@ -1,5 +1,5 @@
-//! Bytes (A40): one value has one encoding, and no bytes make the state machine panic or break an
-//! invariant, whoever signed them.
+//! Encoding and fuzzing (A40): encodings are canonical, and no input, signed or not, panics the state machine or breaks
+//! an invariant.
 
 use std::sync::OnceLock;
 
@@ -18,7 +18,7 @@ use proptest::prelude::*;
 use crate::invariants::Checker;
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, write};
 
-/// A home with something in it, and one good op of every verb. Always the same, so made once.
+/// A populated home and one valid op of each kind. Built once and cloned.
 fn scene() -> (Cluster, User, Draft) {
     static SCENE: OnceLock<(Cluster, User, Draft)> = OnceLock::new();
     SCENE.get_or_init(make_scene).clone()
@@ -49,7 +49,7 @@ fn make_scene() -> (Cluster, User, Draft) {
     (cluster, alice, draft)
 }
 
-/// The ops as given, good or not, under a good signature.
+/// Signs the op bytes as given, valid or not.
 fn sign_raw(mut header: Header, ops: Vec<Vec<u8>>, signer: &impl Signer) -> SignedBundle {
     let leaves: Vec<_> = ops.iter().map(|op| leaf_hash(op)).collect();
     header.ops = ops.len() as u16;
@@ -60,7 +60,7 @@ fn sign_raw(mut header: Header, ops: Vec<Vec<u8>>, signer: &impl Signer) -> Sign
     SignedBundle { header, signature, ops }
 }
 
-/// One change of some bytes.
+/// A single mutation of a byte string.
 #[derive(Clone, Debug)]
 enum Bend {
     Set(prop::sample::Index, u8),
@@ -97,7 +97,7 @@ fn bend() -> impl Strategy<Value = Bend> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 800, ..ProptestConfig::default() })]
 
-    /// A user signs anything at all that decodes: it is applied or refused, and what must hold holds.
+    /// Any mutated op with a valid signature is applied or rejected, and the invariants hold.
     #[test]
     fn no_signed_op_breaks_anything(
         which in any::<prop::sample::Index>(),
@@ -127,7 +127,7 @@ proptest! {
         Checker::new(cluster.id).check(&cluster.tables);
     }
 
-    /// The same of a header.
+    /// Any mutated header with a valid signature leaves the invariants intact.
     #[test]
     fn no_signed_header_breaks_anything(bends in prop::collection::vec(bend(), 1..3)) {
         let (mut cluster, mut alice, draft) = scene();
@@ -144,8 +144,8 @@ proptest! {
         Checker::new(cluster.id).check(&cluster.tables);
     }
 
-    /// And of what travels unsigned: whoever carries a bundle can lose ops of it for their author, but
-    /// what is applied is what was signed, and costs what it costs.
+    /// A relay that tampers with unsigned payloads can make ops fail, but cannot change what an applied op does or
+    /// costs.
     #[test]
     fn what_travels_unsigned_changes_nothing_that_was_signed(
         bends in prop::collection::vec(bend(), 1..4),
@@ -196,8 +196,7 @@ proptest! {
         }
     }
 
-    /// Bytes that decode are the encoding of what they decode to, for everything that is signed,
-    /// hashed or replicated.
+    /// Everything that is signed, hashed or replicated re-encodes to the bytes from which it was decoded.
     #[test]
     fn one_value_has_one_encoding(
         which in 0usize..6,
@@ -235,11 +234,11 @@ proptest! {
     }
 }
 
-/// The places where borsh could know two encodings of one value.
+/// Covers the places where Borsh could accept two encodings of one value.
 #[test]
 fn other_encodings_of_the_same_are_refused() {
     let (cluster, mut alice, draft) = scene();
-    // Create: discriminant 4, then the entry's key (48 bytes) and the option tag of its expectation.
+    // `Create`: discriminant 4, then the entry's key (48 bytes) and the option tag of `expected`.
     let create = encode(&draft.ops[0]);
     let at_option = 1 + 48;
     assert_eq!((create[0], create[at_option]), (4, 0));
@@ -272,7 +271,7 @@ fn other_encodings_of_the_same_are_refused() {
         let refused = bundle.verify(&cluster.id).unwrap_err();
         assert!(matches!(refused, BundleRejection::Malformed(_)), "{what}: {refused:?}");
     }
-    // A length that promises more than there is, in every place a length stands.
+    // Try an oversized length prefix at every offset.
     let submission = encode(&alice.sign(&cluster, &draft));
     for at in 0..submission.len().min(2000) - 4 {
         let mut bytes = submission.clone();
@@ -286,7 +285,7 @@ fn other_encodings_of_the_same_are_refused() {
     assert!(matches!(prepared, Prepared::Refused(BundleRejection::Malformed(_))), "{prepared:?}");
 }
 
-/// The numbers of rejections are part of the log.
+/// Rejection discriminants are part of the log format.
 #[test]
 fn an_outcome_is_written_as_it_always_was() {
     let rows: [(Rejection, u8); 16] = [
@@ -331,7 +330,7 @@ fn a_layout_that_contradicts_itself_is_refused() {
         encode(&(bytes.to_vec(), signature))
     };
     assert_eq!(Layout::verify(&sign(&bytes), &cluster.id, &administrators), Ok(good));
-    // Version 8, bits 1, replicas 1, nodes 4 + 3 × 16, then the table.
+    // Field sizes: version 8, bits 1, replicas 1, nodes 4 + 3 × 16, then the table.
     let table = 8 + 1 + 1 + 4 + 48 + 4;
     for (what, at, value) in [
         ("too few bits", 8, 9),

@@ -1,4 +1,4 @@
-//! What is left of a churn once it is purged: the log of its ops, and nothing else.
+//! Table growth: after churn and purging, only the log has grown.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::kit::{Cluster, Draft, User, chunk, inode, key, write};
 
 const RETENTION_MS: u64 = 1000;
 
-/// Rows, and bytes of keys and values, of every table.
+/// The row count and total size of each table.
 fn sizes(cluster: &Cluster) -> BTreeMap<Table, (usize, usize)> {
     let mut sizes = BTreeMap::new();
     for (table, key, value) in cluster.tables.rows() {
@@ -23,7 +23,7 @@ fn sizes(cluster: &Cluster) -> BTreeMap<Table, (usize, usize)> {
     sizes
 }
 
-/// Files and directories are made, changed, moved, replaced and removed; at the end nothing of them is there.
+/// Creates, changes, moves and finally removes files and directories.
 fn churn(cluster: &mut Cluster, user: &mut User, round: u64) {
     let name = |what: &str| format!("{what}-{round}");
     let (directory, file) = (name("directory"), name("file"));
@@ -37,7 +37,7 @@ fn churn(cluster: &mut Cluster, user: &mut User, round: u64) {
     draft.set_attrs(cluster, inode(&file), "other");
     draft.rename(cluster, key(user.home, &file), key(user.home, &name("moved")));
     user.act(cluster, &draft);
-    // An upload that nobody finishes.
+    // An abandoned upload.
     let mut draft = Draft::new();
     let at = StagedKey { inode: inode(&name("never")), write: write(&name("never")) };
     draft.stage(user.home, at, &[(0, chunk(round + 1000))].into(), 1);
@@ -48,7 +48,7 @@ fn churn(cluster: &mut Cluster, user: &mut User, round: u64) {
     user.act(cluster, &draft);
 }
 
-/// Everything that is due is purged, also what becomes due by that; and what was answered is forgotten.
+/// Purges until nothing is due, and expires stored request results.
 fn settle(cluster: &mut Cluster, user: &mut User) {
     loop {
         cluster.tick_by(NOT_AFTER_MS_MAX + RETENTION_MS);
@@ -60,7 +60,7 @@ fn settle(cluster: &mut Cluster, user: &mut User) {
             cluster.system(SystemOp::Purge { inode });
         }
     }
-    // The next bundles forget the requests of those before; of them there are always as many.
+    // A fixed number of further bundles clears the earlier results, and leaves the same number each time.
     for _ in 0..4 {
         let mut draft = Draft::new();
         draft.set_attrs(cluster, user.home, "same");
@@ -68,11 +68,10 @@ fn settle(cluster: &mut Cluster, user: &mut User) {
     }
 }
 
-/// Goal: no table but the log's has more rows after more churn, nor longer ones. Method: the same churn again and
-/// again, with everything purged in between, and all tables counted.
+/// Repeats the same churn, purging in between, and compares the table sizes.
 ///
-/// FIXME: the name that a rename has given up stays as a tombstone for as long as its directory does, or until it is
-/// used again: a purge takes away only the name that the inode had last.
+/// FIXME: a rename's source stays as a tombstone until its directory is purged or the name is reused, because a purge
+/// removes only the inode's last name.
 #[test]
 fn nothing_is_left_of_a_churn_but_its_log() {
     let mut cluster = Cluster::new();
@@ -87,11 +86,11 @@ fn nothing_is_left_of_a_churn_but_its_log() {
         settle(&mut cluster, &mut alice);
     }
     let mut after = sizes(&cluster);
-    assert!(cluster.revision() > revision + 40, "there was something to log");
+    assert!(cluster.revision() > revision + 40, "the churn was logged");
     for log in [Table::Log, Table::LogOps] {
         assert!(after.remove(&log) > before.remove(&log), "{}", log.name());
     }
-    // The frontier of the log's tree has a hash for each bit of its size.
+    // The log's frontier holds one hash per set bit of its size.
     let of_meta = |sizes: &mut BTreeMap<_, _>| sizes.remove(&Table::Meta).unwrap();
     let (meta_before, meta_after): ((usize, usize), _) =
         (of_meta(&mut before), of_meta(&mut after));

@@ -1,4 +1,4 @@
-//! What names have held: how it is read, found again and purged; and how a cluster comes to keep it.
+//! Name history: queries, trash, restoring, purging and the migration to core version 5.
 
 use coffer_metadata_core::query::{self, FoundEntry, QueryError, Want};
 use coffer_metadata_core::state::{ATTRS_TAG, OpRef};
@@ -51,7 +51,7 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<(), 
     }
 }
 
-/// Inodes that a name has held, newest first, with how many versions it had counted before each.
+/// The inodes to which a name has pointed, newest first, each with the name's version count before it.
 fn held(cluster: &Cluster, user: &User, at: &EntryKey) -> Vec<(InodeId, u64)> {
     let (mut all, mut before) = (Vec::new(), None);
     loop {
@@ -84,16 +84,16 @@ fn a_name_remembers_what_it_held() {
     assert_eq!(held(&cluster, &alice, &doc), expected);
     assert_eq!(held(&cluster, &alice, &tmp), [(saves(2), 2), (saves(1), 1), (saves(0), 0)]);
     check(&cluster);
-    // A directory that is saved to reads as many rows as it has names.
+    // Repeated saves leave only one row in `Entries` per live name.
     assert_eq!(cluster.tables.rows().filter(|(table, ..)| *table == Table::Entries).count(), 1);
 
-    // What gave its name away goes after retention, with all names it ever had.
+    // Replaced files are purged after the retention period, with all their previous names.
     cluster.tick_by(RETENTION_MS + 1);
     while let Some(inode) = query::purgeable(&cluster.tables, 1).unwrap().first().copied() {
         check_logged(&mut cluster, SystemOp::Purge { inode });
     }
     assert_eq!(held(&cluster, &alice, &doc), [(saves(2), 4)]);
-    assert_eq!(held(&cluster, &alice, &tmp), [(saves(2), 2)], "it has its story here");
+    assert_eq!(held(&cluster, &alice, &tmp), [(saves(2), 2)], "the live inode keeps its previous name");
     check(&cluster);
 }
 
@@ -141,7 +141,7 @@ fn the_trash_is_found_from_any_directory_above() {
     assert!(matches!(denied, Err(QueryError::Denied)));
 }
 
-/// Goal: nobody is kept from bringing back what is there, however full the home is.
+/// Restoring existing data is allowed however full the home is.
 #[test]
 fn a_full_home_can_be_put_in_order() {
     let (mut cluster, mut alice, home) = alone();
@@ -167,7 +167,7 @@ fn a_full_home_can_be_put_in_order() {
         draft.rename(cluster, key(home, "a"), key(home, "moved"));
         draft.ops.push(restored(cluster, inode("a"), 1, |_| {}));
     });
-    // There is an end to what costs something.
+    // Ops that add bytes are still limited, to twice the quota.
     cluster.give(Decision::Quota { home: None, bytes: Some(used / 3) });
     let mut moved = Draft::new();
     moved.rename(&cluster, key(home, "moved"), key(home, "again"));
@@ -175,7 +175,7 @@ fn a_full_home_can_be_put_in_order() {
     check(&cluster);
 }
 
-/// A commit that brings a version back as it was sealed.
+/// A commit that restores a version without re-encrypting it.
 fn restored(cluster: &Cluster, of: InodeId, version: u64, spoil: impl Fn(&mut HeadChange)) -> Op {
     let now = cluster.head(of).unwrap();
     let user = User::newcomer("alice").principal;
@@ -257,8 +257,8 @@ fn a_requirement_that_is_not_met_refuses_the_next_op() {
     check(&cluster);
 }
 
-/// Goal: members of two releases come to one state. Method: what the release before cannot read is refused as a whole, and
-/// leaves nothing behind.
+/// A bundle that the previous release cannot decode is rejected entirely, so that members of both releases stay
+/// consistent.
 #[test]
 fn new_ops_wait_until_all_members_know_them() {
     let mut cluster = Cluster::new().of_version_4();
@@ -276,7 +276,7 @@ fn new_ops_wait_until_all_members_know_them() {
     check_ignored("not yet", &mut cluster, SystemOp::TakeOver);
 }
 
-/// Goal: what the releases before have removed and replaced comes into the history, whatever users do meanwhile.
+/// Entries removed or replaced under earlier core versions are migrated despite concurrent ops.
 #[test]
 fn what_was_removed_before_is_taken_over_while_users_work() {
     let mut cluster = Cluster::new().of_version_4();
@@ -309,7 +309,7 @@ fn what_was_removed_before_is_taken_over_while_users_work() {
         at_once,
     );
     assert!(matches!(early, Err(QueryError::NoHistory { since: None })), "{early:?}");
-    // Before anything is taken over: from the old trash, over an old tombstone, and a purge.
+    // Before the migration runs: restore from the legacy trash, reuse a legacy tombstone, and purge.
     act(&mut cluster, &mut alice, |cluster, draft| {
         draft.undelete(cluster, at("saved"), inode("again"), Kind::File);
         draft.create_file(cluster, at("removed"), inode("removed anew"), &[]);
@@ -359,7 +359,7 @@ fn moments_are_found_by_their_time() {
     assert_eq!(query::revision_at(&cluster.tables, LogTime::ZERO).unwrap(), 1, "the genesis");
 }
 
-/// Goal: whoever has lost an answer can ask for it, for an hour and not for ever.
+/// A client that lost a response can fetch it for an hour.
 #[test]
 fn answers_are_remembered_for_an_hour() {
     let (mut cluster, mut alice, home) = alone();
@@ -376,7 +376,7 @@ fn answers_are_remembered_for_an_hour() {
     assert_eq!((first.outcomes.len(), first.revision), (1, cluster.revision()));
     let mut bob = User::join(&mut cluster, "bob");
     let work = |cluster: &mut Cluster, bob: &mut User, word: &str| {
-        // Each bundle clears a few that are over.
+        // Each bundle clears a few expired results.
         for number in 0..4 {
             let (name, home) = (format!("{word} {number}"), bob.home);
             act(cluster, bob, |cluster, draft| {
@@ -408,7 +408,7 @@ fn sealed_names_have_the_length_of_names() {
     }
 }
 
-/// The order of ops in one bundle counts too.
+/// History also orders the ops within one bundle.
 #[test]
 fn a_name_that_changes_twice_in_a_bundle_keeps_both() {
     let (mut cluster, mut alice, home) = alone();

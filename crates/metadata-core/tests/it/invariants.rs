@@ -1,4 +1,4 @@
-//! What holds of the tables after every command, whatever the commands were.
+//! Invariants that the tables must satisfy after every command.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ use coffer_model::object::{
 };
 use coffer_model::session::CertificateHash;
 
-/// Checks tables again and again; remembers which bundle signatures it has seen to be good.
+/// Checks the invariants, caching the bundle signatures that it has verified.
 pub(crate) struct Checker {
     cluster: ClusterId,
     known: BTreeSet<Vec<u8>>,
@@ -34,10 +34,10 @@ struct State {
     entries: BTreeMap<EntryKey, Row<EntryLeaf>>,
     trash: BTreeMap<(InodeId, InodeId), Row<EntryLeaf>>,
     removed: BTreeMap<EntryKey, Row<EntryLeaf>>,
-    /// Names that were replaced, with when they began.
+    /// Superseded entries, keyed by name and starting op.
     former: BTreeMap<(EntryKey, OpRef), Row<EntryLeaf>>,
     former_attrs: BTreeMap<(InodeId, OpRef), Row<AttrsLeaf>>,
-    /// Home, since when, inode.
+    /// Keyed by home, unlink time and inode.
     trash_by_home: BTreeMap<(InodeId, u64, InodeId), OpRef>,
     left: BTreeSet<(InodeId, OpRef, EntryKey)>,
     heads: BTreeMap<InodeId, Row<HeadLeaf>>,
@@ -78,14 +78,14 @@ fn name(key: &[u8]) -> EntryKey {
     EntryKey { directory: inode(&key[..16]), tag: NameTag::try_from(&key[16..]).unwrap() }
 }
 
-/// When a former row began, as its key has it.
+/// Parses the starting op from the key of a superseded row.
 fn began(key: &[u8]) -> OpRef {
     let (sequence, index) = key.split_first_chunk::<8>().unwrap();
     let index = u16::from_be_bytes(index.try_into().unwrap());
     OpRef { sequence: !u64::from_be_bytes(*sequence), index: !index }
 }
 
-/// Those rows of a table that `key` gives a key to.
+/// The rows of a table for which `key` returns `Some`.
 fn some<K: Ord, V: BorshDeserialize>(
     tables: &MemoryTables,
     wanted: Table,
@@ -114,7 +114,7 @@ impl State {
         let rows: BTreeMap<u64, ChunkRow> = by_chunk
             .iter()
             .map(|((chunk, position), row)| {
-                assert_eq!(row.chunk.as_bytes(), chunk, "a row stands under its chunk");
+                assert_eq!(row.chunk.as_bytes(), chunk, "a row is keyed by its chunk");
                 (*position, *row)
             })
             .collect();
@@ -170,18 +170,17 @@ impl State {
         }
     }
 
-    /// Whether the purge of an inode has begun.
     fn purging(&self, inode: &InodeId) -> bool {
         self.gone.get(inode).is_some_and(|gone| gone.purge.is_some())
     }
 
-    /// The way from an inode up to its home's root.
+    /// An inode's ancestors, nearest first.
     fn above(&self, start: InodeId) -> Vec<InodeId> {
         let (mut at, mut above) = (start, Vec::new());
         while let Some(parent) = &self.inodes[&at].parent {
             at = parent.directory;
             above.push(at);
-            assert!(above.len() <= 4 * PATH_DEPTH_MAX, "{start} lies below itself");
+            assert!(above.len() <= 4 * PATH_DEPTH_MAX, "{start} is its own ancestor");
         }
         above
     }
@@ -192,12 +191,11 @@ impl Checker {
         Self { cluster, known: BTreeSet::new() }
     }
 
-    /// Checks everything.
     pub(crate) fn check(&mut self, tables: &MemoryTables) {
         let state = State::read(tables);
         check_tree(&state);
         let is_kept = query::core_version(tables).unwrap() >= CORE_VERSION_HISTORY;
-        // While it is being taken over, some of it stands here and some there.
+        // During the migration, history is split between the legacy and new tables.
         if !is_kept || query::history_since(tables).unwrap().is_some() {
             check_history(&state, is_kept);
         }
@@ -209,8 +207,8 @@ impl Checker {
         self.check_proofs(tables, &state);
     }
 
-    /// Every row was set by an op that is in the log, was applied there, is signed, and gave the
-    /// object this very leaf and hash; and the payloads are the ones the leaf names.
+    /// Every row was set by a logged, applied and signed op that produced exactly this leaf and hash, and its payloads
+    /// match the leaf.
     fn check_proofs(&mut self, tables: &MemoryTables, state: &State) {
         for (key, row) in &state.entries {
             self.proven(tables, state, &Object::Entry(*key), row, Leaf::Entry);
@@ -226,7 +224,7 @@ impl Checker {
             let object = Object::Entry(*key);
             self.proven(tables, state, &object, row, Leaf::Entry);
             assert_eq!(payload_hash(&row.payload), row.leaf.name);
-            // The other end is an op that gave the name the leaf it says.
+            // The op at the interval's other end set the recorded leaf.
             let other = row.note().unwrap().other_end.unwrap();
             let proof = op_proof(tables, other.at).unwrap();
             let proven = proof.verify(&self.cluster, |_, _| true).unwrap();
@@ -279,7 +277,7 @@ impl Checker {
         let OpRef { sequence, index } = row.at;
         let entry = &state.log[sequence as usize];
         let LogBody::Bundle { outcomes, .. } = &entry.body else { panic!("{object:?}: no bundle") };
-        assert!(outcomes[usize::from(index)].is_ok(), "{object:?}: set by a refused op");
+        assert!(outcomes[usize::from(index)].is_ok(), "{object:?}: set by a rejected op");
         assert_eq!(row.time, entry.time, "{object:?}: set at another time");
         let proof = op_proof(tables, row.at).unwrap();
         let proven = proof
@@ -295,9 +293,9 @@ impl Checker {
 fn check_tree(state: &State) {
     let mut live_below: BTreeMap<InodeId, u64> = BTreeMap::new();
     for (key, row) in &state.entries {
-        assert!(state.inodes.contains_key(&key.directory), "{key:?}: in what was purged");
+        assert!(state.inodes.contains_key(&key.directory), "{key:?}: in a purged directory");
         let Some(inode) = state.inodes.get(&row.leaf.inode) else {
-            assert_ne!(row.leaf.state, EntryState::Live, "{key:?}: a name of what was purged");
+            assert_ne!(row.leaf.state, EntryState::Live, "{key:?}: a live entry of a purged inode");
             continue;
         };
         assert_eq!(inode.kind, row.leaf.kind, "{key:?}: a name of another kind");
@@ -305,7 +303,7 @@ fn check_tree(state: &State) {
         assert_eq!(state.inodes[&key.directory].home, inode.home, "{key:?}: in another home");
         match row.leaf.state {
             EntryState::Live => {
-                assert!(inode.linked, "{key:?}: a live name of what is deleted");
+                assert!(inode.linked, "{key:?}: a live entry of a deleted inode");
                 assert_eq!(inode.parent, Some(*key), "{key:?}: not its inode's one name");
                 *live_below.entry(key.directory).or_default() += 1;
             }
@@ -324,7 +322,7 @@ fn check_tree(state: &State) {
         }
         let above = state.above(*id);
         let top = above.last().copied().unwrap_or(*id);
-        // What has lost its directory to a purge has nothing above it.
+        // A subtree whose directory was purged is not connected to a home.
         if state.inodes[&top].linked {
             assert_eq!(inode.home, top, "{id}: charged to another home");
         }
@@ -347,7 +345,7 @@ fn check_tree(state: &State) {
                 } else if stands.is_some() {
                     assert_eq!(stands, Some(EntryState::Deleted), "{id}: deleted");
                 } else {
-                    // The name was reused; the trash or the history remembers.
+                    // The name was reused, so the row is in the trash or history table.
                     let former = state.former.iter();
                     let mut former = former.filter(|((key, _), _)| key == parent);
                     let trash = state.trash.get(&(parent.directory, *id));
@@ -374,30 +372,30 @@ fn check_tree(state: &State) {
     assert!(state.heads.keys().all(|id| with_state.contains(id)));
 }
 
-/// What was removed or replaced stands in its own tables, for as long as what it names is there.
+/// Removed and replaced entries are in the history tables for as long as their inodes exist.
 fn check_history(state: &State, is_kept: bool) {
     if !is_kept {
         assert!(state.removed.is_empty() && state.former.is_empty() && state.left.is_empty());
         assert!(state.former_attrs.is_empty() && state.trash_by_home.is_empty());
         return;
     }
-    assert!(state.trash.is_empty(), "it was taken over");
+    assert!(state.trash.is_empty(), "the legacy trash was migrated");
     assert!(state.entries.values().all(|row| row.leaf.state == EntryState::Live));
     for (key, row) in &state.removed {
         assert!(!state.entries.contains_key(key), "{key:?}: live and removed");
         assert_ne!(row.leaf.state, EntryState::Live);
-        assert!(state.inodes.contains_key(&key.directory), "{key:?}: in what was purged");
+        assert!(state.inodes.contains_key(&key.directory), "{key:?}: in a purged directory");
     }
     let former = state.former.iter().map(|((key, began), row)| (key, *began, row));
     let removed = state
         .removed
         .iter()
         .map(|(key, row)| (key, row.note().unwrap().other_end.unwrap().at, row));
-    // Each name that is not live any more is the last of its inode, or one that the inode has left.
+    // Every dead entry is its inode's last name or is indexed as a previous name.
     let all: Vec<_> = former.chain(removed).collect();
     for (key, began, row) in &all {
         let id = row.leaf.inode;
-        let Some(inode) = state.inodes.get(&id) else { panic!("{key:?}: of what was purged") };
+        let Some(inode) = state.inodes.get(&id) else { panic!("{key:?}: history of a purged inode") };
         let last = !inode.linked && inode.parent == Some(**key);
         let left = state.left.contains(&(id, *began, **key));
         assert!(last || left || state.purging(&id), "{key:?}: no purge finds it");
@@ -421,7 +419,7 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     assert_eq!(state.rows, state.feed, "the rows by chunk and by position are the same");
     for row in state.rows.values() {
         let known = state.inodes.contains_key(&row.inode) || state.gone.contains_key(&row.inode);
-        assert!(known, "a row of what was purged");
+        assert!(known, "a chunk row of a purged inode");
     }
     let rows: BTreeSet<(InodeId, [u8; 32], u32)> =
         state.rows.values().map(|row| (row.inode, *row.chunk.as_bytes(), row.length)).collect();
@@ -438,7 +436,7 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     let mut check = |id: &InodeId, slots: u64, root: manifest::Root| {
         let mut visit = |hash: &Hash| {
             let bytes = state.pages.get(&(*id, *hash)).unwrap_or_else(|| panic!("{id}: {hash}"));
-            assert_eq!(Page::hash(bytes), *hash, "a page stands under its hash");
+            assert_eq!(Page::hash(bytes), *hash, "a page is keyed by its hash");
             needed.insert((*id, *hash));
             let page = Page::parse(bytes)?;
             if let Page::Leaf(slots) = &page {
@@ -474,13 +472,13 @@ fn check_content(state: &State) -> BTreeSet<(InodeId, Hash)> {
     }
     for ((id, hash), page) in &state.pages {
         assert_eq!(Page::hash(page), *hash);
-        // Pages of a partial version that was taken up with changes stay until a purge.
+        // Pages of a partial version that was committed with changes stay until a purge.
         assert!(
             needed.contains(&(*id, *hash))
                 || state.heads.contains_key(id)
                 || staged_for(state, id)
                 || state.purging(id),
-            "{id}: a page nobody needs"
+            "{id}: an unreferenced page"
         );
     }
     needed
@@ -519,7 +517,7 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     if state.gone.values().all(|gone| gone.purge.is_none()) {
         assert_eq!(sum.rows, state.rows.len() as u64);
     } else {
-        assert!(sum.rows >= state.rows.len() as u64, "given back when all is gone");
+        assert!(sum.rows >= state.rows.len() as u64, "usage is refunded at the end of a purge");
     }
     // A step of a purge can end between the refund and the removal of the inode.
     let is_charged = |(id, inode): &(&InodeId, &InodeState)| {
@@ -529,7 +527,7 @@ fn check_usage(tables: &MemoryTables, state: &State) {
     let mut charged: BTreeMap<InodeId, Usage> = BTreeMap::new();
     for ((id, home), usage) in &state.inode_usage {
         let known = state.inodes.contains_key(id) || state.gone.contains_key(id);
-        assert!(known, "{id}: charged by what was purged");
+        assert!(known, "{id}: usage of a purged inode");
         let of_home = charged.entry(*home).or_default();
         of_home.bytes += usage.bytes;
         of_home.inodes += usage.inodes;
@@ -548,16 +546,16 @@ fn check_usage(tables: &MemoryTables, state: &State) {
             .filter(|(id, _)| state.inodes[id].home == *home)
             .map(|(_, row)| row.payload.len() as u64)
             .sum();
-        assert!(usage.bytes >= stored, "{home}: less charged than there is");
+        assert!(usage.bytes >= stored, "{home}: usage is below the stored size");
     }
 }
 
-/// What waits for its purge is what has no name, each once, in the order of time.
+/// The purge queue holds exactly the unlinked inodes, once each, in time order.
 fn check_gone(tables: &MemoryTables, state: &State) {
     let deleted: BTreeSet<Vec<u8>> = raw(tables, Table::Deleted).into_keys().collect();
-    // What a retention rule keeps beyond the retention period leaves the queue.
+    // Inodes that a rule keeps beyond the retention period leave the queue.
     let has_rules = coffer_metadata_core::retention::has_any_rule(tables).unwrap();
-    // So does the predecessor of a file, which is listed as overdue instead.
+    // So do predecessors of files, which are listed as overdue instead.
     let overdue = raw(tables, Table::Rules).into_keys().filter(|key| key[0] == 3);
     let overdue: BTreeSet<InodeId> = overdue.map(|key| key[1..].try_into().unwrap()).collect();
     assert!(overdue.iter().all(|id| state.gone.contains_key(id)));
@@ -569,11 +567,11 @@ fn check_gone(tables: &MemoryTables, state: &State) {
         state.gone.iter().filter(is_queued).map(|(id, gone)| gone.deleted_key(id)).collect();
     assert_eq!(deleted, expected);
     for (id, inode) in &state.inodes {
-        assert_eq!(state.gone.contains_key(id), !inode.linked, "{id}: waits, or has a name");
+        assert_eq!(state.gone.contains_key(id), !inode.linked, "{id}: must be either queued or linked");
     }
     let known = |id: &&InodeId| state.inodes.contains_key(id);
     for id in state.gone.keys().filter(|id| !known(id)) {
-        assert!(staged_for(state, id) || state.purging(id), "{id}: never was, not even in part");
+        assert!(staged_for(state, id) || state.purging(id), "{id}: queued without an inode or partial version");
     }
     let deleted = state.gone.keys().filter(known).count() as u64;
     assert_eq!(query::deleted_inodes(tables).unwrap(), deleted);
@@ -615,7 +613,7 @@ fn check_log(tables: &MemoryTables, state: &State) {
     assert_eq!(stored, frontier);
 }
 
-/// Tables that say again what others say.
+/// Index tables agree with the primary tables.
 fn check_indices(tables: &MemoryTables, state: &State) {
     let principals: BTreeMap<Vec<u8>, Vec<u8>> = raw(tables, Table::Principals);
     let expected: BTreeMap<Vec<u8>, Vec<u8>> = state

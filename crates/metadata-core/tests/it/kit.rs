@@ -1,5 +1,5 @@
-//! A cluster in memory, users who act in it, and the pieces ops are made of. Every key and id follows
-//! from a word, so the same test makes the same bytes.
+//! Test fixtures: an in-memory cluster, users and op builders. Keys and IDs are derived from labels, so tests are
+//! deterministic.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ use ed25519_dalek::{Signer as _, SigningKey};
 /// Log time after the first tick of every test cluster.
 pub(crate) const START_MS: u64 = 1_700_000_000_000;
 
-/// A secret key.
+/// A signing key.
 #[derive(Clone)]
 pub(crate) struct Key(SigningKey);
 
@@ -55,7 +55,7 @@ impl Signer for Key {
     }
 }
 
-/// 16 bytes that follow from a word.
+/// A 16-byte ID derived from a label.
 pub(crate) fn id16(word: &str) -> [u8; 16] {
     let hash = blake3::hash(word.as_bytes());
     *hash.as_bytes().first_chunk().unwrap()
@@ -69,13 +69,13 @@ pub(crate) fn write(word: &str) -> WriteId {
     WriteId::from_bytes(id16(&format!("write {word}")))
 }
 
-/// The key of a name in a directory; the tag of the same name elsewhere is another.
+/// The entry key of a name. The tag depends on the directory.
 pub(crate) fn key(directory: InodeId, name: &str) -> EntryKey {
     let tag = *blake3::hash(format!("tag {directory} {name}").as_bytes()).as_bytes();
     EntryKey { directory, tag: NameTag::from_bytes(tag) }
 }
 
-/// A chunk that follows from a number.
+/// A chunk derived from a number.
 pub(crate) fn chunk(number: u64) -> SlotChunk {
     let id = *blake3::hash(format!("chunk {number}").as_bytes()).as_bytes();
     SlotChunk {
@@ -87,7 +87,7 @@ pub(crate) fn chunk(number: u64) -> SlotChunk {
     }
 }
 
-/// A manifest with these chunks, built in one go from nothing: the root and all its pages.
+/// Builds a manifest of these chunks from scratch, and returns its root and pages.
 pub(crate) fn manifest_of(
     slots: u64,
     chunks: &BTreeMap<u64, SlotChunk>,
@@ -112,7 +112,6 @@ pub(crate) fn manifest_of(
     (root, pages)
 }
 
-/// How a test cluster is made.
 #[derive(Clone)]
 pub(crate) struct ClusterOptions {
     pub(crate) word: &'static str,
@@ -126,7 +125,7 @@ impl ClusterOptions {
     }
 }
 
-/// A cluster: its keys, its tables, and every command it was given.
+/// A test cluster: its keys, its tables and every command applied to it.
 #[derive(Clone)]
 pub(crate) struct Cluster {
     pub(crate) id: ClusterId,
@@ -151,7 +150,7 @@ impl Cluster {
         cluster
     }
 
-    /// The keys of a cluster, and its genesis, with nothing applied.
+    /// A cluster whose genesis op has not been applied yet.
     pub(crate) fn before_genesis(options: &ClusterOptions) -> Self {
         let admin = Key::of("admin");
         let members: Vec<(MemberId, Key)> = (1..=options.members)
@@ -202,7 +201,7 @@ impl Cluster {
         Self { id, tables, admin, members, nodes, genesis, commands: Vec::new() }
     }
 
-    /// Applies a command as a replica does: from its bytes, and all of it or nothing.
+    /// Applies a command as a replica does: decoded from bytes, and atomically.
     pub(crate) fn apply(&mut self, command: &Command) -> Reply {
         let bytes = encode(command);
         let command = decode("command", &bytes).unwrap();
@@ -232,7 +231,7 @@ impl Cluster {
         ClockReading { member: *member, time, signature }
     }
 
-    /// The state as a release left it that knew version 1 only.
+    /// Resets the core version to 1, as the first release would have left it.
     pub(crate) fn of_version_1(mut self) -> Self {
         let mut overlay = Overlay::new(MemoryTables::default());
         overlay.put(Table::Meta, meta::CORE_VERSION, encode(&1u32));
@@ -244,7 +243,7 @@ impl Cluster {
         self.system(SystemOp::Tick { readings });
     }
 
-    /// A tick by all members, of one mind.
+    /// A tick in which all members report the same time.
     pub(crate) fn tick_to(&mut self, ms: u64) {
         let readings = (0..self.members.len()).map(|member| self.reading(member, ms)).collect();
         self.tick(readings);
@@ -280,23 +279,23 @@ impl Cluster {
         SystemOp::NodeReport { report, signature }
     }
 
-    // -- changes of the cluster -----------------------------------------------------------------
+    // Cluster changes.
 
-    /// The descriptor in force.
+    /// The current descriptor.
     pub(crate) fn descriptor(&self) -> Descriptor {
         let signed = query::descriptor(&self.tables).unwrap().unwrap();
         let signed: SignedDescriptor = decode("descriptor", &signed).unwrap();
         decode("descriptor", &signed.bytes).unwrap()
     }
 
-    /// The version of the state machine in which lost volumes can be replaced.
+    /// Upgrades to core version 3, which can replace lost volumes.
     pub(crate) fn of_version_3(mut self) -> Self {
         self.system(SystemOp::CoreVersion { version: 3 });
         assert_eq!(query::core_version(&self.tables).unwrap(), 3);
         self
     }
 
-    /// The version of the state machine in which a chunk belongs to one file.
+    /// Upgrades to core version 4, in which a chunk belongs to one file.
     pub(crate) fn of_version_4(self) -> Self {
         let mut cluster = self.of_version_3();
         cluster.system(SystemOp::CoreVersion { version: 4 });
@@ -304,7 +303,7 @@ impl Cluster {
         cluster
     }
 
-    /// The version of the state machine that keeps what names have held, with all from before taken over.
+    /// Upgrades to core version 5, which keeps name history, and completes the migration.
     pub(crate) fn of_version_5(mut self) -> Self {
         let from = query::core_version(&self.tables).unwrap();
         for version in from + 1..=5 {
@@ -317,7 +316,7 @@ impl Cluster {
         self
     }
 
-    /// A next descriptor as the standing policy allows it: by the token and the first members.
+    /// Signs a descriptor under the replacement policy, with the join token and the first `members` members.
     pub(crate) fn replacement(&self, next: &Descriptor, token: &Key, members: usize) -> SystemOp {
         let bytes = encode(next);
         let members = self.members.iter().take(members).map(|(_, key)| key);
@@ -328,7 +327,7 @@ impl Cluster {
         SystemOp::NextDescriptor { descriptor: encode(&SignedDescriptor { bytes, signatures }) }
     }
 
-    /// A good next descriptor with a change.
+    /// A valid successor of the current descriptor, with `change` applied.
     pub(crate) fn next_descriptor(&self, change: impl FnOnce(&mut Descriptor)) -> Descriptor {
         let former = self.descriptor();
         let hash = former.hash();
@@ -344,7 +343,7 @@ impl Cluster {
         assert_eq!(self.descriptor(), next);
     }
 
-    /// Another storage node, in the descriptor.
+    /// Adds a storage node to the descriptor.
     pub(crate) fn add_node(&mut self) {
         let word = format!("node {}", self.nodes.len() + 1);
         let (id, key) = (NodeId::from_bytes(id16(&word)), Key::of(&word));
@@ -353,7 +352,7 @@ impl Cluster {
         self.change_descriptor(|next| next.nodes.push(node));
     }
 
-    /// A layout by which every partition is at these nodes.
+    /// A layout that places every partition on these nodes.
     pub(crate) fn layout_on(&self, version: u64, nodes: &[usize]) -> Layout {
         let ids = nodes.iter().map(|at| self.nodes[*at].0).collect();
         let row: Vec<u16> = (0..nodes.len() as u16).collect();
@@ -371,7 +370,7 @@ impl Cluster {
         SystemOp::ShareProof { proof, signature }
     }
 
-    /// The next order, by the administrator.
+    /// The next order, signed by the administrator.
     pub(crate) fn order(&self, what: Decision) -> SystemOp {
         let number = query::policy(&self.tables).unwrap().order_number + 1;
         let (order, signatures) = Order { number, what }.sign(&self.id, &[&self.admin]);
@@ -382,14 +381,14 @@ impl Cluster {
         let order = self.order(what);
         let revision = self.revision();
         self.system(order);
-        assert_eq!(self.revision(), revision + 1, "the order counts");
+        assert_eq!(self.revision(), revision + 1, "the order was not applied");
     }
 
     pub(crate) fn layouts(&self) -> Layouts {
         query::layouts(&self.tables).unwrap().unwrap()
     }
 
-    // -- what stands now ------------------------------------------------------------------------
+    // Current rows.
 
     pub(crate) fn entry(&self, key: &EntryKey) -> Option<Row<EntryLeaf>> {
         let key = entry_key(key);
@@ -422,7 +421,7 @@ impl Cluster {
     }
 }
 
-/// Ops on their way into a bundle, with what travels beside them.
+/// A bundle under construction: ops and their payloads.
 #[derive(Clone, Default)]
 pub(crate) struct Draft {
     pub(crate) ops: Vec<Op>,
@@ -434,7 +433,7 @@ impl Draft {
         Self::default()
     }
 
-    /// Takes a payload along and gives the hash that names it.
+    /// Attaches a payload and returns its hash.
     pub(crate) fn blob(&mut self, bytes: impl Into<Vec<u8>>) -> Hash {
         let bytes = bytes.into();
         let hash = payload_hash(&bytes);
@@ -442,7 +441,7 @@ impl Draft {
         hash
     }
 
-    /// The changed slots of the op that is pushed next.
+    /// Attaches the changed slots of the next op.
     pub(crate) fn slots(&mut self, changes: Vec<(u64, Slot)>) {
         let op = u16::try_from(self.ops.len()).unwrap();
         self.payloads.slots.push(OpSlots { op, changes });
@@ -453,9 +452,9 @@ impl Draft {
         self
     }
 
-    // -- good ops, from what stands now ---------------------------------------------------------
+    // Builders of ops that are valid in the current state.
 
-    /// A new name with its name payload taken along.
+    /// A new live entry, with its name payload attached.
     pub(crate) fn entry(
         &mut self,
         key: EntryKey,
@@ -486,7 +485,7 @@ impl Draft {
         Change { key: inode, expected, leaf: AttrsLeaf { payload, generation: 0 } }
     }
 
-    /// Version `version` with exactly these chunks; the changed slots are not taken along here.
+    /// A head with exactly these chunks. Does not attach the changed slots.
     pub(crate) fn head(
         &mut self,
         inode: InodeId,
@@ -544,7 +543,7 @@ impl Draft {
         self.push(Op::Create { entry, attrs, head: Some(head) })
     }
 
-    /// A next version that has these chunks in its first slots and nothing else, from scratch.
+    /// Commits a new version that consists of these chunks, based on an empty manifest.
     pub(crate) fn commit(
         &mut self,
         cluster: &Cluster,
@@ -603,7 +602,7 @@ impl Draft {
         self.push(Op::Undelete { entry })
     }
 
-    /// The first part of a change to `inode`, from nothing.
+    /// Stages the first part of a version, based on an empty manifest.
     pub(crate) fn stage(
         &mut self,
         directory: InodeId,
@@ -658,7 +657,7 @@ pub(crate) struct User {
 }
 
 impl User {
-    /// Somebody who is not registered.
+    /// An unregistered user.
     pub(crate) fn newcomer(name: &str) -> Self {
         Self {
             name: name.parse().unwrap(),
@@ -673,12 +672,12 @@ impl User {
         }
     }
 
-    /// Somebody who is registered and logged in.
+    /// Registers a user and opens a session.
     pub(crate) fn join(cluster: &mut Cluster, name: &str) -> Self {
         Self::newcomer(name).joined(cluster)
     }
 
-    /// The same for somebody whose keys are opened at a gateway.
+    /// Like `join`, with gateway custody.
     pub(crate) fn join_at_gateway(cluster: &mut Cluster, name: &str) -> Self {
         Self { custody: Custody::Gateway, ..Self::newcomer(name) }.joined(cluster)
     }
@@ -738,7 +737,7 @@ impl User {
         }
     }
 
-    /// The op that opens a session with a key of its own, and the user as acting in it.
+    /// Switches the user to a new session key, and returns the op that opens the session.
     pub(crate) fn login(&mut self, cluster: &Cluster, number: u64) -> Op {
         self.session = Key::of(&format!("session {number} of {}", self.name));
         let certificate = self.certificate(cluster, &self.session);
@@ -758,7 +757,7 @@ impl User {
         RequestId::from_bytes(id16(&format!("request {} of {}", self.requests, self.name)))
     }
 
-    /// A header for this user's session, one minute long; the ops are filled in when it is signed.
+    /// A session header that is valid for one minute. Signing fills in the op fields.
     pub(crate) fn header(&mut self, cluster: &Cluster) -> Header {
         Header {
             cluster: cluster.id,
@@ -779,19 +778,19 @@ impl User {
         Header { author: Author::Identity, key, ..self.header(cluster) }
     }
 
-    /// The draft, signed by the session.
+    /// Signs the draft with the session key.
     pub(crate) fn sign(&mut self, cluster: &Cluster, draft: &Draft) -> Submission {
         let header = self.header(cluster);
         submission(header.sign(&draft.ops, &self.session), draft)
     }
 
-    /// The draft, signed by the identity.
+    /// Signs the draft with the identity key.
     pub(crate) fn by_identity(&mut self, cluster: &Cluster, draft: &Draft) -> Submission {
         let header = self.identity_header(cluster);
         submission(header.sign(&draft.ops, &self.identity), draft)
     }
 
-    /// Signs, submits, and expects that all of it is applied.
+    /// Signs and submits the draft, and asserts that every op is applied.
     pub(crate) fn act(&mut self, cluster: &mut Cluster, draft: &Draft) {
         let reply = cluster.submit(&self.sign(cluster, draft));
         assert_eq!(applied(&reply), draft.ops.len(), "{reply:?}");

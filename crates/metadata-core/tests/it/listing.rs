@@ -1,4 +1,4 @@
-//! Listing: whatever the size of a page, the names are the same, and nobody else's are among them.
+//! Directory listing: every page size yields the same entries, and none from other directories.
 
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn names() -> impl Strategy<Value = Vec<(NameTag, Fate)>> {
     map.prop_map(|names| names.into_iter().collect())
 }
 
-/// Directories whose keys are neighbours in the table.
+/// Directories with adjacent keys in the table.
 fn neighbours() -> [InodeId; 3] {
     let mut before = [0xff; 16];
     before[15] = 0xfe;
@@ -134,7 +134,7 @@ proptest! {
     }
 }
 
-/// Names that come and go between two pages: what was there all the time is listed exactly once.
+/// An entry that exists throughout is listed exactly once, despite changes between pages.
 #[test]
 fn a_list_goes_on_where_it_stopped_whatever_happens_meanwhile() {
     let mut cluster = Cluster::new();
@@ -152,7 +152,7 @@ fn a_list_goes_on_where_it_stopped_whatever_happens_meanwhile() {
         query::list(&cluster.tables, user.principal, &inode("docs"), None, 2, &want, false)
             .unwrap();
     let after = after.unwrap();
-    // The very name the next page goes on after is removed; others come before and behind it.
+    // Remove the cursor's own entry, and add others before and after it.
     let mut draft = Draft::new();
     draft.remove(&cluster, key(20), true);
     draft.remove(&cluster, key(40), true);
@@ -168,8 +168,7 @@ fn a_list_goes_on_where_it_stopped_whatever_happens_meanwhile() {
     assert_eq!(seen, [10, 20, 30, 45, 50, 60]);
 }
 
-/// Goal: a directory that names are moved out of again and again is listed in steps of bounded work. Method: the rows that
-/// renames leave, more than one step reads, and one live name behind them all.
+/// A directory with more tombstones than one step reads is listed in bounded steps. The only live entry comes last.
 #[test]
 fn rows_that_are_not_shown_end_a_step() {
     let mut cluster = Cluster::new();
@@ -201,7 +200,7 @@ fn rows_that_are_not_shown_end_a_step() {
         seen.extend(found.into_iter().map(|entry| entry.key));
         steps += 1;
         let Some(next) = next else { break };
-        assert!(after.is_none_or(|after| after < next), "it goes on");
+        assert!(after.is_none_or(|after| after < next), "the cursor must advance");
         after = Some(next);
     }
     assert_eq!((steps, seen), (3, vec![key(rows)]));
@@ -222,7 +221,7 @@ fn only_directories_have_names() {
     assert_eq!(list(user.home).unwrap().0.len(), 1);
 }
 
-/// A directory that was deleted whole can still be looked into: that is how one finds what to restore.
+/// A recursively deleted directory can still be listed, so that users can find what to restore.
 #[test]
 fn what_was_deleted_whole_can_be_seen() {
     let mut cluster = Cluster::new();
@@ -237,7 +236,7 @@ fn what_was_deleted_whole_can_be_seen() {
     user.act(&mut cluster, &draft);
     let want = Want { attrs: true, head: true, from_slot: 0, to_slot: 9 };
     let tags = [at.tag, crate::kit::key(inode("docs"), "a").tag];
-    // A walk ends at the tombstone; from there one goes on by the inode it keeps.
+    // A walk stops at the tombstone. Continue from the inode that it records.
     let steps = query::walk(&cluster.tables, user.principal, &user.home, &tags, &want).unwrap();
     assert_eq!(steps.iter().map(|step| step.key).collect::<Vec<_>>(), [at]);
     let (below, _) =
@@ -245,7 +244,7 @@ fn what_was_deleted_whole_can_be_seen() {
             .unwrap();
     let chunks: BTreeSet<_> = below[0].chunks.iter().copied().collect();
     assert_eq!((below.len(), chunks.len()), (1, 2));
-    // It is restored by its own name, without the name travelling again.
+    // Restore it under its original name, without resending the name payload.
     let row = cluster.entry(&at).unwrap();
     let mut draft = Draft::new();
     draft.undelete(&cluster, at, inode("docs"), Kind::Directory);

@@ -1,4 +1,4 @@
-//! The state machine from outside: commands in, replies and tables out.
+//! Black-box tests of the state machine: apply commands, then check the replies and tables.
 
 #![allow(clippy::unwrap_used, clippy::cast_possible_truncation)]
 

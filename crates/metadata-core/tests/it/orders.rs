@@ -1,4 +1,4 @@
-//! What administrators order: who may, and what it means for whom.
+//! Administrator orders: signatures, quotas and invites.
 
 use coffer_metadata_core::Reply;
 use coffer_metadata_core::query::{self, Policy};
@@ -98,7 +98,7 @@ fn an_order_that_does_not_count_is_ignored() {
     check_ignored("the same again", &mut cluster, good);
 }
 
-// -- quotas ---------------------------------------------------------------------------------------
+// Quotas.
 
 #[test]
 fn a_home_stays_within_its_quota() {
@@ -120,7 +120,7 @@ fn a_home_stays_within_its_quota() {
     let mut draft = Draft::new();
     draft.create_directory(&cluster, key(bob.home, "b"), inode("b"));
     assert_eq!(outcome(&mut cluster, &mut bob, &draft), Ok(256));
-    // Without one of its own, what counts for all counts again.
+    // Without its own quota, the home falls back to the default.
     cluster.give(Decision::Quota { home: Some(bob.home), bytes: None });
     assert_eq!(query::quota(&cluster.tables, &bob.home).unwrap(), Some(511));
     cluster.give(Decision::Quota { home: None, bytes: None });
@@ -128,7 +128,7 @@ fn a_home_stays_within_its_quota() {
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
-/// Every op that charges is refused beyond the quota, and every one that does not goes through.
+/// Over quota, every op that charges bytes is rejected, and every other op succeeds.
 #[test]
 fn what_costs_nothing_goes_through_beyond_the_quota() {
     let mut cluster = Cluster::new();
@@ -157,7 +157,7 @@ fn what_costs_nothing_goes_through_beyond_the_quota() {
     let mut draft = Draft::new();
     draft.rename(&cluster, key(alice.home, "a"), key(inode("docs"), "a"));
     costly.push(draft);
-    // A version that is brought back costs its payload.
+    // A restored version is charged for its payload.
     let mut draft = Draft::new();
     let head = cluster.head(inode("a")).unwrap();
     let content = (0..).zip([1, 2].map(crate::kit::chunk)).collect();
@@ -188,7 +188,7 @@ fn what_costs_nothing_goes_through_beyond_the_quota() {
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256), "version 1 knows no quota");
 }
 
-// -- invites --------------------------------------------------------------------------------------
+// Invites.
 
 const SECRET: &[u8] = b"a secret of some length";
 
@@ -196,9 +196,9 @@ fn invite(expires: LogTime) -> Decision {
     Decision::Invite { invite: payload_hash(SECRET), expires }
 }
 
-/// What becomes of a registration with this secret.
+/// Registers a user with this invite secret, and returns the outcome.
 fn register(cluster: &mut Cluster, name: &str, secret: &[u8]) -> Result<u64, Rejection> {
-    // A request of its own, or it would be answered as the last one was.
+    // Use a fresh request ID, or the previous result would be returned.
     let requests = cluster.revision();
     let mut user = User { invite: Some(payload_hash(secret)), requests, ..User::newcomer(name) };
     let mut draft = Draft::new();
@@ -226,10 +226,10 @@ fn an_invite_lets_one_newcomer_in() {
     assert_eq!(register(&mut cluster, "bob", SECRET), refused, "it is used up");
     cluster.give(invite(later));
     assert_eq!(register(&mut cluster, "alice", SECRET), Err(Rejection::NameTaken));
-    assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256), "a refused op uses nothing up");
+    assert_eq!(register(&mut cluster, "bob", SECRET), Ok(256), "a rejected op does not consume the invite");
     cluster.give(invite(later));
     cluster.tick_to(later.unix_ms());
-    assert_eq!(register(&mut cluster, "carol", SECRET), refused, "it has run out");
+    assert_eq!(register(&mut cluster, "carol", SECRET), refused, "the invite has expired");
     Checker::new(cluster.id).check(&cluster.tables);
     check_replay(&cluster);
 }

@@ -1,5 +1,4 @@
-//! Overlays over tables are the tables they will be: reading through any number of them gives what
-//! writing their changes gives.
+//! Reading through nested overlays gives the same result as writing their changes.
 
 use coffer_metadata_core::{MemoryTables, Overlay, Table, Tables};
 use proptest::prelude::*;
@@ -16,7 +15,7 @@ fn table() -> impl Strategy<Value = Table> {
     prop::sample::select(&TABLES[..])
 }
 
-/// Few and short keys, so that they meet; some at the very ends of the order.
+/// Short keys from a small alphabet, so that they collide. Includes the extreme byte values.
 fn bytes() -> impl Strategy<Value = Vec<u8>> {
     let byte = prop::sample::select(&[0u8, 1, 2, 0xfe, 0xff][..]);
     prop::collection::vec(byte, 0..4)
@@ -46,7 +45,7 @@ fn written(mut tables: MemoryTables, changes: &[Change]) -> MemoryTables {
     tables
 }
 
-/// What a scan means, said as simply as possible.
+/// A reference implementation of `scan`.
 fn scanned(
     tables: &MemoryTables,
     table: Table,
@@ -88,7 +87,7 @@ proptest! {
         for (table, key) in &keys {
             prop_assert_eq!(above.get(*table, key).unwrap(), expected.get(*table, key).unwrap());
         }
-        // Taken over by the one below, and then written, it is the same.
+        // Merging into the lower overlay and then writing gives the same tables.
         let changes = above.into_changes();
         below.merge(changes);
         let changes = below.into_changes();
@@ -113,7 +112,7 @@ fn what_is_dropped_never_happened() {
     assert_eq!(tables, before);
 }
 
-/// The numbers and names are part of the format on disk.
+/// Table numbers and names are part of the on-disk format.
 #[test]
 fn every_table_is_named_once() {
     let mut names: Vec<&str> = Table::ALL.iter().map(|table| table.name()).collect();

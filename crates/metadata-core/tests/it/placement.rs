@@ -1,4 +1,4 @@
-//! Which layouts count, what nodes should hold, and what they may forget.
+//! Layout changes, share proofs, and the chunks that nodes must hold or may delete.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ fn versions(cluster: &Cluster) -> Vec<u64> {
     cluster.layouts().layouts.iter().map(Layout::version).collect()
 }
 
-/// A cluster of four nodes, a user, and a file with as many chunks; the fourth node holds nothing.
+/// A cluster of four nodes, a user and a file with `chunks` chunks. The fourth node has no partitions.
 fn four_nodes(chunks: u64) -> (Cluster, User) {
     let mut cluster = Cluster::new();
     cluster.add_node();
@@ -35,7 +35,7 @@ fn write(cluster: &mut Cluster, user: &mut User, name: &str, chunks: std::ops::R
     user.act(cluster, &draft);
 }
 
-// -- which layouts count --------------------------------------------------------------------------
+// Layout changes.
 
 #[test]
 fn a_layout_is_former_until_every_new_holder_has_proven_its_share() {
@@ -50,7 +50,7 @@ fn a_layout_is_former_until_every_new_holder_has_proven_its_share() {
     check_logged(&mut cluster, proof);
     let proof = cluster.proof(1, 2, 8);
     check_logged(&mut cluster, proof);
-    // The new holder lacks what there was when the layout came into force.
+    // The new holder's proof does not yet cover the layout's starting position.
     let proof = cluster.proof(3, 2, 4);
     check_logged(&mut cluster, proof);
     assert_eq!(versions(&cluster), [2, 1]);
@@ -64,7 +64,7 @@ fn a_layout_is_former_until_every_new_holder_has_proven_its_share() {
     assert_eq!(proven, [5, 5, 8]);
 }
 
-/// Proofs are of one layout: a later one begins anew, and retires all that were before it at once.
+/// Proofs apply to one layout. A later layout needs new ones, and then retires all earlier layouts at once.
 #[test]
 fn several_former_layouts_are_retired_at_once() {
     let (mut cluster, _) = four_nodes(2);
@@ -178,9 +178,9 @@ fn a_proof_that_does_not_check_out_is_ignored() {
     check_logged(&mut cluster, op);
 }
 
-// -- what nodes should hold -----------------------------------------------------------------------
+// Chunks that nodes must hold.
 
-/// All rows of a node, a few at a time.
+/// All rows of a node, and the number of pages that it took.
 fn rows_of(
     cluster: &Cluster,
     layouts: &[Layout],
@@ -195,7 +195,7 @@ fn rows_of(
         all.extend(rows);
         calls += 1;
         let Some(next) = next else { return (all, calls) };
-        assert!(after < Some(next), "it goes on");
+        assert!(after < Some(next), "the cursor must advance");
         after = Some(next);
     }
 }
@@ -203,7 +203,7 @@ fn rows_of(
 #[test]
 fn a_node_sees_each_of_its_chunks_once() {
     let (mut cluster, mut alice) = four_nodes(200);
-    // Every chunk once more, and some a third time.
+    // Reference every chunk a second time, and some a third.
     write(&mut cluster, &mut alice, "b", 0..200);
     write(&mut cluster, &mut alice, "c", 50..60);
     let nodes: Vec<NodeId> = cluster.nodes.iter().map(|(id, _)| *id).collect();
@@ -232,7 +232,7 @@ fn a_node_sees_each_of_its_chunks_once() {
     assert_eq!(rows_of(&cluster, &both, stranger, 9), (Vec::new(), 1));
 }
 
-/// The ends of chunk-id space, and partitions of all sizes.
+/// Covers the extremes of the chunk ID space, with several partition sizes.
 #[test]
 fn no_chunk_falls_between_two_answers() {
     let mut cluster = Cluster::new();
@@ -275,7 +275,7 @@ fn no_chunk_falls_between_two_answers() {
     }
 }
 
-// -- what nodes may forget ------------------------------------------------------------------------
+// Chunks that nodes may delete.
 
 #[test]
 fn a_node_may_forget_what_nothing_needs_there() {
@@ -286,16 +286,16 @@ fn a_node_may_forget_what_nothing_needs_there() {
         let node = cluster.nodes[node].0;
         query::releasable(&cluster.tables, &layouts, node, &chunks).unwrap().len()
     };
-    // Chunk 9 is named by nobody.
+    // Chunk 9 is unreferenced.
     assert_eq!(free(&cluster, 0, &[0, 1, 9]), 1);
-    // The fourth node has no share, but nobody has proven to hold what it might.
+    // The fourth node has no partitions, but no holder has submitted a proof yet.
     assert_eq!(free(&cluster, 3, &[0, 1, 9]), 1);
     for node in 0..3 {
         cluster.system(cluster.proof(node, 1, 2));
     }
-    assert_eq!(free(&cluster, 3, &[0, 1, 2, 9]), 3, "the third row is proven by nobody");
+    assert_eq!(free(&cluster, 3, &[0, 1, 2, 9]), 3, "no proof covers the third row");
     assert_eq!(free(&cluster, 0, &[0, 1, 2, 9]), 1);
-    // A chunk that is named once more is in question once more.
+    // A new reference to a chunk needs a new proof.
     write(&mut cluster, &mut alice, "b", 0..1);
     assert_eq!(free(&cluster, 3, &[0, 1]), 1);
 
@@ -304,7 +304,7 @@ fn a_node_may_forget_what_nothing_needs_there() {
     for node in [0, 1] {
         cluster.system(cluster.proof(node, 2, 4));
     }
-    assert_eq!(free(&cluster, 2, &[0, 1, 2, 9]), 1, "a former layout gives it to the node");
+    assert_eq!(free(&cluster, 2, &[0, 1, 2, 9]), 1, "a previous layout assigns it to the node");
     cluster.system(cluster.proof(3, 2, 4));
     assert_eq!(free(&cluster, 2, &[0, 1, 2, 9]), 4);
     assert_eq!(free(&cluster, 3, &[0, 1, 2, 9]), 1);

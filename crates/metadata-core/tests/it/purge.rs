@@ -1,4 +1,4 @@
-//! Purge: what is due, what goes with it, and what it leaves alone.
+//! Purging: when an inode is due, what is removed with it, and what is kept.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ fn used(cluster: &Cluster, user: &User) -> Usage {
     query::usage(&cluster.tables, &user.home).unwrap()
 }
 
-/// Purges to the end, checking what must hold after every step, and counts the steps.
+/// Purges an inode completely, checking the invariants after each step. Returns the number of steps.
 fn purge_all(cluster: &mut Cluster, inode: InodeId) -> usize {
     let mut steps = 0;
     while due(cluster).contains(&inode) {
@@ -58,7 +58,7 @@ fn remove(cluster: &mut Cluster, user: &mut User, name: &str) {
     user.act(cluster, &draft);
 }
 
-/// The one op of the draft, signed by the user's session, is refused for this.
+/// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
 fn check_refused(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why: &Rejection) {
     let (mut cluster, mut user) = (cluster.clone(), user.clone());
     let reply = cluster.submit(&user.sign(&cluster, draft));
@@ -66,7 +66,7 @@ fn check_refused(what: &str, cluster: &Cluster, user: &User, draft: &Draft, why:
     assert_eq!(outcomes.last(), Some(&Err(why.clone())), "{what}");
 }
 
-// -- when -----------------------------------------------------------------------------------------
+// When inodes are due.
 
 #[test]
 fn a_removed_file_goes_when_retention_has_passed() {
@@ -86,21 +86,21 @@ fn a_removed_file_goes_when_retention_has_passed() {
     cluster.tick_by(1);
     assert_eq!(due(&cluster), [inode("a")]);
     assert_eq!(purge_all(&mut cluster, inode("a")), 1);
-    assert_eq!(used(&cluster, &alice), before, "the home has its bytes back");
+    assert_eq!(used(&cluster, &alice), before, "the usage is refunded");
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 0);
     for table in [Table::Rows, Table::Feed, Table::Pages, Table::Versions, Table::Heads] {
         let left = cluster.tables.scan(table, &[], &[u8::MAX; 80], 9).unwrap();
         assert!(left.is_empty(), "{}", table.name());
     }
-    assert!(cluster.entry(&key(alice.home, "a")).is_none(), "the tombstone went too");
-    // A position means one row for ever.
+    assert!(cluster.entry(&key(alice.home, "a")).is_none(), "the tombstone is purged too");
+    // Feed positions are never reused.
     assert_eq!(query::feed_position(&cluster.tables).unwrap(), 4);
     let mut alice = relogged(&mut cluster, alice);
     put_file(&mut cluster, &mut alice, "b", 0..1);
     assert_eq!(query::feed_position(&cluster.tables).unwrap(), 5);
 }
 
-/// The user in a new session: the one before has run out.
+/// Logs the user in again after their session has expired.
 fn relogged(cluster: &mut Cluster, mut user: User) -> User {
     let mut draft = Draft::new();
     let number = cluster.revision();
@@ -146,7 +146,7 @@ fn an_order_changes_what_is_due() {
     check_ignored("a home", &mut cluster, purge(alice.home));
 }
 
-/// Version 1 kept no account of it, so it stays.
+/// Core version 1 did not queue deleted inodes, so they are kept.
 #[test]
 fn what_version_1_deleted_is_not_purged() {
     let (mut cluster, mut alice) = alone();
@@ -165,13 +165,13 @@ fn what_version_1_deleted_is_not_purged() {
     assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 1);
 }
 
-// -- what -----------------------------------------------------------------------------------------
+// What a purge removes.
 
 #[test]
 fn a_large_file_goes_in_steps_and_leaves_others_alone() {
     let (mut cluster, mut alice) = alone();
     let mut bob = User::join(&mut cluster, "bob");
-    // Bob names some of the same chunks, again and again.
+    // Bob references some of the same chunks.
     put_file(&mut cluster, &mut bob, "of bob", 0..300);
     let of_bob = (
         used(&cluster, &bob),
@@ -190,7 +190,7 @@ fn a_large_file_goes_in_steps_and_leaves_others_alone() {
     cluster.tick_by(1001);
     check_logged(&mut cluster, purge(inode("a")));
     assert_eq!(due(&cluster), [inode("a")], "there is more to do");
-    // From here on it does not come back, and what has begun ends, whatever is ordered meanwhile.
+    // Once begun, a purge cannot be undone, and completes even if the retention period changes.
     let mut draft = Draft::new();
     draft.undelete(&cluster, key(alice.home, "a"), inode("a"), Kind::File);
     check_refused("undelete", &cluster, &alice, &draft, &Rejection::NotFound);
@@ -226,7 +226,7 @@ fn a_directory_lets_go_of_what_is_below_it() {
         }
         alice.act(&mut cluster, &draft);
     }
-    // One name more has a story: removed, used again, and removed again.
+    // One further name has history: it is removed, reused and removed again.
     for round in ["first", "second"] {
         let mut draft = Draft::new();
         draft.create_file(&cluster, key(docs, "again"), inode(round), &[2]);
@@ -241,11 +241,11 @@ fn a_directory_lets_go_of_what_is_below_it() {
     cluster.tick_by(1001);
     assert_eq!(due(&cluster), [inode("first"), inode("second"), docs]);
     assert!(purge_all(&mut cluster, docs) > 1);
-    // All that had its name there waits for a purge of its own, what lay deeper not yet.
+    // Direct children are now queued for their own purge. Deeper items are not yet.
     let waiting = due(&cluster);
     assert_eq!(waiting.len(), 303);
     assert!(waiting.contains(&inode("deep")) && !waiting.contains(&inode("f")));
-    // What has lost its directory can still be given a name elsewhere.
+    // An orphaned inode can still be restored elsewhere.
     let mut draft = Draft::new();
     draft.undelete(&cluster, key(alice.home, "saved"), inode("0 7"), Kind::Directory);
     draft.undelete(&cluster, key(alice.home, "old"), inode("first"), Kind::File);
@@ -260,7 +260,7 @@ fn a_directory_lets_go_of_what_is_below_it() {
     check_replay(&cluster);
 }
 
-/// What a rename put something else in the place of, under a name that lives on.
+/// A file that a rename replaced is purged without affecting the name's new inode.
 #[test]
 fn a_replaced_file_goes_and_its_name_stays() {
     let (mut cluster, mut alice) = alone();
@@ -271,7 +271,7 @@ fn a_replaced_file_goes_and_its_name_stays() {
     let mut draft = Draft::new();
     draft.rename(&cluster, key(alice.home, "a"), key(alice.home, "b"));
     alice.act(&mut cluster, &draft);
-    assert_eq!(due(&cluster), [], "its name was old, but it was not without one");
+    assert_eq!(due(&cluster), [], "retention counts from the replacement");
     cluster.tick_by(1001);
     assert_eq!(due(&cluster), [inode("b")]);
     purge_all(&mut cluster, inode("b"));
@@ -297,7 +297,7 @@ fn a_tombstone_of_what_was_purged_under_another_name_is_not_shown() {
     cluster.tick_by(1001);
     purge_all(&mut cluster, inode("a"));
     assert_eq!(shown(&cluster), 0);
-    // The name is there to be used again, by whoever knows its tombstone.
+    // The name can be reused by a client that expects its tombstone.
     put_file(&mut cluster, &mut alice, "a again", 0..1);
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "a"), inode("new"), &[4]);
@@ -305,7 +305,7 @@ fn a_tombstone_of_what_was_purged_under_another_name_is_not_shown() {
     crate::invariants::Checker::new(cluster.id).check(&cluster.tables);
 }
 
-/// Somebody stages parts for what becomes the home of somebody else: the home stands.
+/// Parts staged under an ID that later becomes another user's home must not get that home purged.
 #[test]
 fn a_home_is_not_purged_for_what_was_staged_before_it() {
     let (mut cluster, mut alice) = alone();
@@ -330,7 +330,7 @@ fn a_home_is_not_purged_for_what_was_staged_before_it() {
     assert_eq!(outcomes, [Err(Rejection::InodeExists)]);
 }
 
-// -- partial versions -----------------------------------------------------------------------------
+// Partial versions.
 
 fn stage(cluster: &Cluster, user: &User, at: StagedKey, chunks: std::ops::Range<u64>) -> Draft {
     let mut draft = Draft::new();
@@ -353,9 +353,9 @@ fn parts_of_a_file_that_never_came_to_be_go() {
     let at = StagedKey { inode: inode("big"), write: write("big") };
     let draft = stage(&cluster, &alice, at, 0..300);
     alice.act(&mut cluster, &draft);
-    assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 0, "it was never there");
+    assert_eq!(query::deleted_inodes(&cluster.tables).unwrap(), 0, "the file was never created");
     cluster.tick_by(600);
-    // A later part is a sign of life.
+    // A new part restarts the retention period.
     let mut draft = stage(&cluster, &alice, at, 0..301);
     draft.payloads.slots[0].changes = vec![(300, Slot::Chunk(chunk(300)))];
     alice.act(&mut cluster, &draft);
@@ -384,7 +384,7 @@ fn parts_of_a_file_that_never_came_to_be_go() {
     check_refused("too late for a part", &cluster, &alice, &part, &Rejection::NotFound);
     purge_all(&mut cluster, inode("big"));
     assert_eq!(used(&cluster, &alice), before);
-    // Gone without a trace: the id may be used again.
+    // Nothing is left, so the ID can be reused.
     let draft = stage(&cluster, &alice, at, 0..1);
     alice.act(&mut cluster, &draft);
 }

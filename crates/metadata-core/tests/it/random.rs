@@ -1,5 +1,5 @@
-//! Random bundles by two users against the plain tree of [`crate::tree`]: after every step the outcomes
-//! are the expected ones, the visible tree is the same, and the invariants hold.
+//! Model-based test: two users submit random bundles, which are compared with the reference model in [`crate::tree`].
+//! After every step, the outcomes and the visible tree must match, and the invariants must hold.
 
 use std::collections::BTreeMap;
 
@@ -27,12 +27,12 @@ use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, submissio
 use crate::system::{check_ignored, check_logged};
 use crate::tree::{Case, Content, World, same};
 
-/// Short, so that much is due.
+/// Short, so that purges are frequent.
 const RETENTION_MS: u64 = 20_000;
 
-// -- what is tried --------------------------------------------------------------------------------
+// Generated inputs.
 
-/// A free choice; what it chooses from is known when it is made.
+/// A random index, resolved against the state when it is used.
 type Pick = u16;
 
 #[derive(Clone, Debug)]
@@ -54,11 +54,11 @@ struct Edit {
     slots: u16,
     changes: BTreeMap<u16, Option<u8>>,
     small: bool,
-    /// Says again what is in some slots already.
+    /// Whether to resend some slots unchanged.
     repeat: bool,
 }
 
-/// What is wrong with an op.
+/// A fault injected into an op.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Fault {
     None,
@@ -79,7 +79,7 @@ enum Fault {
     SlotBeyond,
 }
 
-/// What is wrong with a bundle, or done before it.
+/// A fault injected into a bundle, or an event before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Around {
     Nothing,
@@ -98,7 +98,7 @@ enum Around {
 struct Step {
     user: bool,
     around: Around,
-    /// What is done, what is wrong with it, and whether the next op takes it for applied all the same.
+    /// The bundle's actions, each with an optional fault.
     actions: Vec<(Action, Fault)>,
 }
 
@@ -182,18 +182,18 @@ fn step() -> impl Strategy<Value = Step> {
     })
 }
 
-// -- from choices to ops --------------------------------------------------------------------------
+// Turning actions into ops.
 
 fn choose<T: Copy>(pick: Pick, from: &[T]) -> Option<T> {
     (!from.is_empty()).then(|| from[usize::from(pick) % from.len()])
 }
 
-/// Makes ops for one user, as of a world.
+/// Builds one user's ops against a state of the model.
 struct Maker<'a> {
     world: &'a World,
     me: PrincipalId,
     time: LogTime,
-    /// Numbers everything that must be new.
+    /// A counter for unique IDs and payloads.
     fresh: u64,
     draft: Draft,
 }
@@ -203,7 +203,7 @@ impl Maker<'_> {
         self.world.owners[&self.world.things[id].home] == self.me
     }
 
-    /// Mostly a live directory of one's own; now and then another's, a deleted one, a file.
+    /// Usually one of the user's live directories; sometimes another user's, a deleted one or a file.
     fn directory(&self, pick: Pick) -> InodeId {
         let things = || self.world.things.iter().map(|(id, thing)| (*id, thing));
         let directory = |kind| kind == Kind::Directory;
@@ -226,7 +226,7 @@ impl Maker<'_> {
         choose(pick / 16, &wanted).or_else(|| choose(pick / 16, &usual)).expect("a home's root")
     }
 
-    /// Mostly a live file of one's own.
+    /// Usually one of the user's live files.
     fn file(&self, pick: Pick) -> Option<InodeId> {
         let all: Vec<InodeId> = self.world.things.keys().copied().collect();
         let usual: Vec<InodeId> = all
@@ -255,7 +255,7 @@ impl Maker<'_> {
             .collect()
     }
 
-    /// Mostly a live name of one's own.
+    /// Usually one of the user's live entries.
     fn live_name(&self, pick: Pick) -> Option<EntryKey> {
         let usual = self.names(|key, leaf| {
             leaf.state == EntryState::Live
@@ -285,7 +285,7 @@ impl Maker<'_> {
         entry
     }
 
-    /// The changed slots of the next op, put into `base`; and what comes of it.
+    /// Attaches the edit's changed slots to the next op, and returns `base` with them applied.
     fn edit(&mut self, edit: &Edit, base: &Content) -> Content {
         let slots = u64::from(edit.slots);
         let mut changes: BTreeMap<u64, Slot> = BTreeMap::new();
@@ -337,7 +337,7 @@ impl Maker<'_> {
         if edit.small { ChunkClass::Small } else { ChunkClass::Large }
     }
 
-    /// The op for an action; none where there is nothing to do it to.
+    /// The op for an action, or `None` if it has no possible target.
     fn op(&mut self, action: &Action) -> Option<Op> {
         Some(match action {
             Action::Create { directory, name, kind, edit } => {
@@ -380,7 +380,7 @@ impl Maker<'_> {
                 head.change.leaf.restored = number;
                 head.receipts_until = None;
                 if self.world.history && number % 2 == 0 {
-                    // Nothing is sealed anew.
+                    // Reuse the original encrypted payload.
                     head.change.leaf.payload = version.leaf.payload;
                     head.change.leaf.write = version.leaf.write;
                 }
@@ -450,7 +450,7 @@ impl Maker<'_> {
                 let number = self.number();
                 let mut attrs = self.draft.attrs(id, expected, &format!("{number}"));
                 if *same {
-                    // The payload that stands need not travel again.
+                    // An unchanged payload need not be resent.
                     attrs.leaf.payload = self.world.things[&id].attrs;
                 }
                 Op::SetAttrs { attrs }
@@ -497,7 +497,7 @@ impl Maker<'_> {
         })
     }
 
-    /// The same op with something wrong with it (or nothing, where the fault does not apply).
+    /// A copy of the op with the fault injected, if it applies.
     fn spoil(&mut self, op: &Op, fault: Fault) -> Op {
         let mut op = op.clone();
         let at = self.draft.ops.len() as u16;
@@ -630,7 +630,7 @@ impl Maker<'_> {
     }
 }
 
-/// The hashes an op expects.
+/// The op's compare-and-swap hashes.
 fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
     match op {
         Op::Create { entry, attrs, head } => {
@@ -651,7 +651,7 @@ fn expectations(op: &mut Op) -> Vec<&mut Option<LeafHash>> {
     }
 }
 
-// -- running --------------------------------------------------------------------------------------
+// Running the steps.
 
 struct Run {
     cluster: Cluster,
@@ -660,9 +660,9 @@ struct Run {
     checker: Checker,
     fresh: u64,
     reports: u64,
-    /// How many bytes each home may use.
+    /// The quota of each home, in bytes.
     quota: Option<u64>,
-    /// What there was at each revision, since history is kept.
+    /// Snapshots of the model by revision, since history was enabled.
     past: BTreeMap<u64, World>,
     sent: Vec<(Submission, Reply)>,
     /// How often each outcome was seen.
@@ -684,7 +684,7 @@ impl Run {
         Self { cluster, users, world, checker, fresh: 0, reports: 0, quota, past, sent, seen }
     }
 
-    /// Goes on to the version of the state machine that keeps what names have held.
+    /// Upgrades to core version 5, which keeps name history.
     fn begin_history(&mut self) {
         self.cluster = self.cluster.clone().of_version_5();
         self.world.begin_history();
@@ -752,7 +752,7 @@ impl Run {
         self.sent.push((submission, reply));
     }
 
-    /// What is due is what has had no name for long enough; one of it is purged, the rest stands.
+    /// Checks the due inodes against the model, and purges one of them.
     fn purge(&mut self, pick: Pick) {
         let time = self.cluster.time();
         let is_due = |since: &LogTime| since.plus_ms(RETENTION_MS) < time;
@@ -762,7 +762,7 @@ impl Run {
         assert_eq!(due, gone.map(|(id, _)| *id).collect::<Vec<_>>());
         let others: Vec<InodeId> =
             self.world.things.keys().filter(|id| !due.contains(id)).copied().collect();
-        let inode = choose(pick, &others).expect("the homes stand");
+        let inode = choose(pick, &others).expect("homes are never due");
         check_ignored("not due", &mut self.cluster, SystemOp::Purge { inode });
         let Some(inode) = choose(pick, &due) else { return };
         while query::purgeable(&self.cluster.tables, usize::MAX).unwrap().contains(&inode) {
@@ -772,7 +772,7 @@ impl Run {
         *self.seen.entry("purge applied".to_owned()).or_default() += 1;
     }
 
-    /// The ops of a step. Each is made as if the ones before went through, also where they will not.
+    /// Builds a step's ops. Each assumes that the earlier ones succeed, even if a fault makes them fail.
     fn draft(&mut self, step: &Step) -> Draft {
         let me = self.users[usize::from(step.user)].principal;
         let (time, sequence) = (self.cluster.time(), self.cluster.revision());
@@ -798,7 +798,7 @@ impl Run {
         draft
     }
 
-    /// Compares the outcomes with what the plain tree says, op by op.
+    /// Compares each op's outcome with the model.
     fn judge(&mut self, step: &Step, draft: &Draft, reply: &Reply, sequence: u64) {
         let Reply::Bundle { outcomes, revision, repeated: false } = reply else {
             panic!("{reply:?}")
@@ -823,13 +823,13 @@ impl Run {
                     format!("{} applied", op.verb())
                 }
                 Err(rejection) => {
-                    // What an op that is refused anyway would have cost, nobody knows.
+                    // The cost of an op that is invalid anyway is unknown, so a quota rejection is also accepted.
                     let quota = *rejection == Rejection::QuotaExceeded
                         && self.quota.is_some()
                         && (over || !against.is_empty());
                     assert!(
                         quota || against.iter().any(|reason| same(reason, rejection)),
-                        "op {index} was refused ({rejection:?}), not for {against:?}: {op:?}"
+                        "op {index} was rejected ({rejection:?}), not for {against:?}: {op:?}"
                     );
                     let rejection = format!("{rejection:?}");
                     let word = rejection.split([' ', '(']).next().unwrap_or_default().to_owned();
@@ -840,7 +840,7 @@ impl Run {
         }
     }
 
-    /// Whether an op costs something, and its home would have used too much then.
+    /// Whether the op charges bytes and would exceed its home's quota.
     fn over_quota(&self, case: &Case<'_>) -> bool {
         let Some(mut quota) = self.quota else { return false };
         if self.world.history {
@@ -865,7 +865,7 @@ impl Run {
         cost > 0 && after.used.iter().any(|(home, used)| grown(home) && used.bytes > quota)
     }
 
-    /// A repeat gets the first answer and changes nothing.
+    /// A retry gets the original result and changes nothing.
     fn repeat(&mut self, submission: &Submission, reply: &Reply) {
         let Reply::Bundle { outcomes, revision, .. } = reply.clone() else { panic!("{reply:?}") };
         let again = self.cluster.submit(submission);
@@ -892,13 +892,13 @@ impl Run {
         }
     }
 
-    /// Any moment since history is kept can be read back, but for what was purged since.
+    /// Every revision since history was enabled can be read, except for purged items.
     fn check_past(&mut self, page: usize) {
         if !self.world.history {
             return;
         }
         self.past.insert(self.cluster.revision(), self.world.clone());
-        // One of them after each step, all of them in time.
+        // Check one revision per step.
         let which = self.fresh as usize % self.past.len();
         let (at, past) = self.past.iter().nth(which).unwrap();
         for user in &self.users {
@@ -951,7 +951,7 @@ impl Run {
         }
     }
 
-    /// What is seen of a directory, and of everything below it, is what the plain tree has.
+    /// Compares a directory's subtree with the model.
     fn check_directory(&self, who: PrincipalId, directory: InodeId, page: usize) {
         let thing = &self.world.things[&directory];
         let tables = &self.cluster.tables;
@@ -1049,7 +1049,7 @@ fn check_pages(pages: &[Vec<u8>], leaf: &HeadLeaf, content: &Content) {
     assert_eq!((leaf.slots, read), (content.slots, expected));
 }
 
-/// All names of a directory, `page` at a time.
+/// All entries of a directory, fetched `page` at a time.
 fn list_all(
     tables: &MemoryTables,
     who: PrincipalId,
@@ -1071,7 +1071,7 @@ fn list_all(
     }
 }
 
-/// What homes pay, and what storage nodes are told, is what the plain tree says.
+/// Compares usage and the chunk feed with the model.
 fn check_accounts(tables: &MemoryTables, world: &World) {
     for (home, used) in &world.used {
         let usage = query::usage(tables, home).unwrap();
@@ -1091,7 +1091,7 @@ fn check_accounts(tables: &MemoryTables, world: &World) {
     assert_eq!(position, world.rows_made);
 }
 
-/// The same commands, on a replica that starts empty, give the same bytes.
+/// Replaying the commands on an empty replica gives identical tables.
 pub(crate) fn check_replay(cluster: &Cluster) {
     let mut tables = MemoryTables::default();
     for command in &cluster.commands {
@@ -1115,7 +1115,7 @@ fn run(steps: &[Step], page: usize, history_after: usize) -> Run {
         run.check(page);
         run.check_past(page);
     }
-    // What was sent long ago is answered as it was then, or not at all; it never happens again.
+    // Resubmitting an old bundle returns its original result or an expiry, and never reapplies it.
     let sent = std::mem::take(&mut run.sent);
     let before = run.cluster.tables.clone();
     for (submission, reply) in &sent {
@@ -1151,7 +1151,7 @@ proptest! {
     }
 }
 
-/// The random ops are worth something only if most kinds of outcomes are among them.
+/// Checks that the generator covers most kinds of outcome.
 #[test]
 fn random_bundles_meet_most_refusals() {
     use proptest::strategy::ValueTree;
@@ -1199,7 +1199,7 @@ fn random_bundles_meet_most_refusals() {
         "QuotaExceeded",
     ];
     for rejection in rejections {
-        assert!(seen.keys().any(|what| what.ends_with(rejection)), "never met: {rejection}");
+        assert!(seen.keys().any(|what| what.ends_with(rejection)), "never seen: {rejection}");
     }
     for verb in ["create", "commit", "stage", "set_attrs", "rename", "remove", "undelete", "purge"]
     {

@@ -1,5 +1,4 @@
-//! What is refused, and how: one row each. A refused bundle changes no byte; a refused op leaves nothing
-//! but its record in the log.
+//! Table-driven tests of rejections. A rejected bundle changes nothing, and a rejected op leaves only its log record.
 
 use std::sync::OnceLock;
 
@@ -67,14 +66,14 @@ impl Scene {
         key(self.alice.home, name)
     }
 
-    /// A good op of Alice's.
+    /// A valid op by Alice.
     fn good(&self) -> Draft {
         let mut draft = Draft::new();
         draft.create_file(&self.cluster, self.home("new"), inode("new"), &[9]);
         draft
     }
 
-    /// Alice's header and key, with something changed before it is signed.
+    /// A submission by Alice whose header is modified before signing.
     fn signed(&mut self, change: impl Fn(&mut Header, &Self)) -> Submission {
         let mut header = self.alice.header(&self.cluster);
         change(&mut header, self);
@@ -83,7 +82,7 @@ impl Scene {
     }
 }
 
-/// All but what every logged bundle leaves behind.
+/// All rows except those that every logged bundle writes.
 fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
     const RECORDS: [Table; 4] = [Table::Log, Table::LogOps, Table::Repeats, Table::RepeatsByTime];
     tables
@@ -95,7 +94,7 @@ fn objects(tables: &MemoryTables) -> Vec<(Table, Vec<u8>, Vec<u8>)> {
         .collect()
 }
 
-// -- whole bundles --------------------------------------------------------------------------------
+// Bundle rejections.
 
 fn check_bundle(what: &str, expected: &BundleRejection, make: impl Fn(&mut Scene) -> Vec<u8>) {
     let mut scene = Scene::new();
@@ -202,8 +201,7 @@ fn a_header_that_says_the_wrong_thing_is_refused() {
     for (what, expected, say) in rows {
         check_bundle(what, &expected, |scene| encode(&scene.signed(say)));
     }
-    // The other way round: ops that need the identity, by a session; and the identity, but ops that
-    // need a session.
+    // A session cannot sign ops that need the identity key, and the reverse.
     check_bundle("identity ops by a session", &BundleRejection::Session, |scene| {
         let login = scene.alice.clone().login(&scene.cluster, 1);
         let mut draft = scene.good();
@@ -305,7 +303,7 @@ fn nothing_is_applied_before_there_is_a_cluster() {
     assert_eq!(cluster.tables, MemoryTables::default());
 }
 
-// -- sessions -------------------------------------------------------------------------------------
+// Sessions.
 
 #[test]
 fn a_closed_session_signs_nothing_more() {
@@ -317,11 +315,11 @@ fn a_closed_session_signs_nothing_more() {
     assert_eq!(applied(&first), 1);
     let submission = scene.signed(|_, _| {});
     assert_eq!(scene.cluster.submit(&submission), Reply::Refused(BundleRejection::Session));
-    // Whoever lost the answer still gets it.
+    // A retry still gets the original result.
     let Reply::Bundle { outcomes, revision, .. } = first else { panic!() };
     let again = Reply::Bundle { outcomes, revision, repeated: true };
     assert_eq!(scene.cluster.submit(&closing), again);
-    // Another session of the same user goes on.
+    // The user can still open another session.
     let mut login = Draft::new();
     login.push(scene.alice.login(&scene.cluster, 1));
     let submission = scene.alice.by_identity(&scene.cluster, &login);
@@ -343,7 +341,7 @@ fn a_session_ends_with_its_certificate() {
     assert_eq!(scene.cluster.submit(&late), Reply::Refused(BundleRejection::Session));
 }
 
-// -- repeats --------------------------------------------------------------------------------------
+// Idempotent retries.
 
 #[test]
 fn a_repeat_gets_the_first_answer_whatever_it_asks() {
@@ -355,7 +353,7 @@ fn a_repeat_gets_the_first_answer_whatever_it_asks() {
     let expected = Reply::Bundle { outcomes, revision, repeated: true };
     let header: Header = coffer_model::encoding::decode("header", &first.bundle.header).unwrap();
 
-    // The same bytes; the same request sealed and signed anew; other ops under the same request.
+    // Retry with the same bytes, with a re-signed request, and with other ops under the same request ID.
     let before = scene.cluster.tables.clone();
     assert_eq!(scene.cluster.submit(&first), expected);
     let mut draft = scene.good();
@@ -369,7 +367,7 @@ fn a_repeat_gets_the_first_answer_whatever_it_asks() {
     assert_eq!(scene.cluster.submit(&other), expected);
     assert_eq!(scene.cluster.tables, before);
 
-    // In a new session too.
+    // Retry from a new session.
     let mut login = Draft::new();
     login.push(scene.alice.login(&scene.cluster, 1));
     let login = scene.alice.by_identity(&scene.cluster, &login);
@@ -380,7 +378,7 @@ fn a_repeat_gets_the_first_answer_whatever_it_asks() {
     let later = submission(later.sign(&draft.ops, &scene.alice.session), &draft);
     assert_eq!(scene.cluster.submit(&later), expected);
 
-    // Somebody else's request of the same name is another request.
+    // Request IDs are scoped per user.
     let mut theirs = scene.bob.header(&scene.cluster);
     theirs.request = header.request;
     let theirs = submission(theirs.sign(&draft.ops, &scene.bob.session), &draft);
@@ -390,14 +388,14 @@ fn a_repeat_gets_the_first_answer_whatever_it_asks() {
     assert_eq!(outcomes, [Err(Rejection::Denied)]);
 }
 
-/// A29: what was forgotten is not applied again, for its time is over.
+/// A29: a request whose result was cleared cannot be replayed, because it has expired.
 #[test]
 fn a_forgotten_request_is_too_late() {
     let mut scene = Scene::new();
     let first = scene.signed(|_, _| {});
     assert_eq!(applied(&scene.cluster.submit(&first)), 1);
     scene.cluster.tick_by(60_001);
-    // Every bundle clears a few away.
+    // Each bundle clears a few expired results.
     for number in 0..20 {
         let mut draft = Draft::new();
         draft.set_attrs(&scene.cluster, inode("a"), &format!("{number}"));
@@ -407,10 +405,10 @@ fn a_forgotten_request_is_too_late() {
     let reply = scene.cluster.submit(&first);
     assert_eq!(reply, Reply::Refused(BundleRejection::Expired(time)));
     let kept = scene.cluster.tables.rows().filter(|(table, ..)| *table == Table::Repeats).count();
-    assert_eq!(kept, 20, "only requests that may still be repeated are remembered");
+    assert_eq!(kept, 20, "only unexpired request results are kept");
 }
 
-/// Nobody but its author gets to answer a request, or fills the log in somebody else's name.
+/// Only a user's own keys can use up their request IDs or write to the log in their name.
 #[test]
 fn nobody_can_speak_for_another() {
     let mut scene = Scene::new();
@@ -436,7 +434,7 @@ fn nobody_can_speak_for_another() {
     let genuine = submission(victim.sign(&draft.ops, &scene.alice.session), &draft);
     assert_eq!(applied(&scene.cluster.submit(&genuine)), 1);
 
-    // Nor can somebody who is not registered say anything but that they register.
+    // An unregistered user can only register.
     let mut newcomer = User::newcomer("mallory");
     let mut draft = Draft::new();
     draft.push(newcomer.login(&scene.cluster, 0));
@@ -444,7 +442,7 @@ fn nobody_can_speak_for_another() {
     assert_eq!(scene.cluster.submit(&submission), Reply::Refused(BundleRejection::Signature));
 }
 
-/// The answer to a request is not for everybody who knows its number.
+/// Knowing a request ID is not enough to read its result.
 #[test]
 fn a_repeat_by_a_foreign_key_gets_no_answer() {
     let mut scene = Scene::new();
@@ -464,7 +462,7 @@ fn a_repeat_by_a_foreign_key_gets_no_answer() {
     }
 }
 
-/// Whose slots they are is said once.
+/// Each set of changed slots must belong to exactly one op.
 #[test]
 fn slots_that_belong_to_no_op_or_come_twice_are_refused() {
     let rows: &[fn(&mut Vec<coffer_model::bundle::OpSlots>)] = &[
@@ -484,7 +482,7 @@ fn slots_that_belong_to_no_op_or_come_twice_are_refused() {
     }
 }
 
-// -- single ops -----------------------------------------------------------------------------------
+// Op rejections.
 
 fn check_op(what: &str, expected: &Rejection, scene: &mut Scene, draft: &Draft) {
     let before = objects(&scene.cluster.tables);
@@ -896,7 +894,7 @@ fn edit_session(draft: &mut Draft, edit: impl FnOnce(&mut Change<CertificateHash
     }
 }
 
-/// Every hash an op expects must be the one that stands; the answer says which one does.
+/// Every expected hash must match the current one, which the conflict reports.
 #[test]
 fn a_stale_expectation_is_answered_with_what_stands() {
     let wrong = Some(LeafHash::from_hash(Hash::from_bytes([1; 32])));
@@ -1004,7 +1002,7 @@ fn a_stale_expectation_is_answered_with_what_stands() {
     }
 }
 
-/// An op that relies on a refused one of its bundle is refused too, and the others are not.
+/// Only the ops that depend on a rejected op fail with it.
 #[test]
 fn an_op_that_relies_on_a_refused_one_falls_with_it() {
     let mut scene = Scene::new();
@@ -1031,7 +1029,7 @@ fn an_op_that_relies_on_a_refused_one_falls_with_it() {
     }
 }
 
-/// Log time that passes the receipts' time closes the door, not a tick earlier.
+/// A commit is accepted until log time passes its receipts' expiry, inclusive.
 #[test]
 fn a_commit_comes_before_its_receipts_run_out() {
     for (late, good) in [(0, true), (1, false)] {
@@ -1079,7 +1077,7 @@ fn a_path_has_a_bounded_depth() {
     scene.alice.act(&mut scene.cluster, &draft);
 }
 
-// -- users ----------------------------------------------------------------------------------------
+// Users.
 
 fn register(scene: &mut Scene, user: &mut User, edit: impl FnOnce(&mut Op, &mut Draft)) -> Reply {
     let mut draft = Draft::new();
@@ -1090,7 +1088,7 @@ fn register(scene: &mut Scene, user: &mut User, edit: impl FnOnce(&mut Op, &mut 
     scene.cluster.submit(&submission)
 }
 
-/// A47: however many come at once, the first in the log has the name, for ever.
+/// A47: of concurrent registrations, the first in the log gets the name permanently.
 #[test]
 fn a_name_belongs_to_its_first_registrant() {
     let mut scene = Scene::new();
@@ -1114,7 +1112,7 @@ fn a_name_belongs_to_its_first_registrant() {
     assert_eq!(applied(&register(&mut scene, &mut both[1], |_, _| {})), 1);
     let reply = register(&mut scene, &mut both[0], |_, _| {});
     check_refused("second", &Rejection::NameTaken, &reply, 0);
-    // Registered is registered: with the same keys too.
+    // Registering again fails even with the same keys.
     let reply = register(&mut scene, &mut both[1], |_, _| {});
     check_refused("again", &Rejection::NameTaken, &reply, 0);
 }
@@ -1185,7 +1183,7 @@ fn registrations_that_break_a_rule_are_refused() {
         let mut carol = User::newcomer("carol");
         let reply = register(&mut scene, &mut carol, |op, draft| spoil(op, draft, &untouched));
         check_refused(what, &expected, &reply, 0);
-        // Not even in the log: anybody could fill it.
+        // Nothing is logged either, since anyone could fill the log this way.
         assert_eq!(scene.cluster.tables, before, "{what}: left a trace");
     }
 }
@@ -1209,7 +1207,7 @@ fn move_home(op: &mut Op, to: InodeId) {
 
 #[test]
 fn who_registers_brings_the_key_that_signs() {
-    // With a principal, or an identity, other than the header's: the bundle is nobody's.
+    // If the principal or identity differs from the header's, the bundle is unauthenticated.
     type Spoil = fn(&mut Op, &Scene);
     let rows: [(&str, Spoil); 3] = [
         ("another identity", |op, _| user_of(op).identity = Key::of("other").public_key()),
@@ -1227,7 +1225,7 @@ fn who_registers_brings_the_key_that_signs() {
             register(&mut scene, &mut User::newcomer("carol"), |op, _| spoil(op, &untouched));
         assert_eq!(reply, Reply::Refused(BundleRejection::Signature), "{what}");
     }
-    // A second user under the id of the first: by another key nothing, by the same key not again.
+    // Reusing a principal ID fails authentication with another key, and is a conflict with the same key.
     let mut scene = Scene::new();
     let mut twin = User { principal: scene.alice.principal, ..User::newcomer("carol") };
     let reply = register(&mut scene, &mut twin, |_, _| {});
@@ -1235,7 +1233,7 @@ fn who_registers_brings_the_key_that_signs() {
     let mut twin = User { identity: scene.alice.identity.clone(), ..twin };
     let reply = register(&mut scene, &mut twin, |_, _| {});
     check_refused("the same id", &Rejection::NameTaken, &reply, 0);
-    // One bundle registers one user: a second one in it is somebody else.
+    // A bundle can only register its own author.
     let (mut carol, dave) = (User::newcomer("carol"), User::newcomer("dave"));
     let mut draft = Draft::new();
     let (first, second) = (carol.registration(&mut draft), dave.registration(&mut draft));
@@ -1299,12 +1297,12 @@ fn a_password_change_changes_keys_and_nothing_else() {
     assert_eq!(applied(&update(&mut scene, |_| {})), 1);
     let row = scene.cluster.user(&scene.alice.name).unwrap();
     assert_eq!((row.leaf.keyring_epoch, row.payload), (2, b"a new keyring".to_vec()));
-    // The old record does not come back.
+    // An update based on a stale record conflicts.
     let current = Some(row.hash);
     let object = Object::User(scene.alice.name.clone());
     let reply = update(&mut scene, |user| user.expected = None);
     check_refused("stale", &Rejection::Conflict { object, current }, &reply, 0);
-    // A login record that stays need not travel again.
+    // An unchanged login record need not be resent.
     let record = row.leaf.login_record;
     assert_eq!(applied(&update(&mut scene, |user| user.leaf.login_record = record)), 1);
     assert_eq!(
@@ -1379,7 +1377,7 @@ fn open(scene: &mut Scene, session: Change<CertificateHash, SessionLeaf>) -> Rep
     scene.cluster.submit(&scene.alice.by_identity(&scene.cluster, &draft))
 }
 
-/// A key that was given up does not come back, also not by the user's own hand.
+/// Even the user cannot reopen a closed session.
 #[test]
 fn a_closed_session_is_not_opened_again() {
     let mut scene = Scene::new();
@@ -1402,7 +1400,7 @@ fn a_closed_session_is_not_opened_again() {
 
 #[test]
 fn the_manifest_of_the_kit_is_the_one_of_the_core() {
-    // The rows above compare roots the kit computes; this one makes sure they mean something.
+    // The tests above rely on roots that the fixtures compute, so validate those.
     let scene = Scene::new();
     let row = scene.cluster.head(inode("a")).unwrap();
     let chunks = [(0, chunk(1)), (1, chunk(5))].into();
@@ -1410,8 +1408,8 @@ fn the_manifest_of_the_kit_is_the_one_of_the_core() {
     assert_eq!(row.leaf.version, 2);
 }
 
-/// Goal: who knows the id of somebody else's chunk does not get its bytes. Method: Bob names one of Alice's in a file of
-/// his own, new and as a next version; before version 4 of the state machine he could.
+/// Knowing a chunk's ID must not give access to it. Bob references Alice's chunk in a new file and in a new version,
+/// which was allowed before core version 4.
 #[test]
 fn a_chunk_belongs_to_the_file_that_named_it_first() {
     let tried = |cluster: Cluster| {
@@ -1434,7 +1432,7 @@ fn a_chunk_belongs_to_the_file_that_named_it_first() {
     for reply in refused {
         check_refused("a chunk of hers", &Rejection::Manifest, &reply, 0);
     }
-    // She goes on with it: in another slot, and after it was in none.
+    // Alice can reuse the chunk: in another slot, and after a version without it.
     for chunks in [&[5, 1][..], &[2], &[1, 5]] {
         let mut draft = Draft::new();
         draft.commit(&cluster, inode("a"), chunks);
@@ -1442,8 +1440,7 @@ fn a_chunk_belongs_to_the_file_that_named_it_first() {
     }
 }
 
-/// Goal: a forbidden op is not carried out because it stands among allowed ones. Method: Bob removes a file of Alice's in
-/// the middle of as many changes of his own as a bundle holds.
+/// Bob hides the removal of Alice's file in a full bundle of his own valid ops.
 #[test]
 fn each_op_of_a_bundle_is_judged_by_itself() {
     let Scene { mut cluster, alice, mut bob } = Scene::new();

@@ -1,4 +1,4 @@
-//! New keys of a user: who may set them, and what ends with the old ones.
+//! User key rotation: who may rotate, and what it invalidates.
 
 use coffer_metadata_core::{Reply, query};
 use coffer_model::hash::Hash;
@@ -27,7 +27,7 @@ fn world() -> (Cluster, User) {
 pub(crate) struct Renewal {
     user: Change<UserName, UserLeaf>,
     vault: Change<InodeId, VaultLeaf>,
-    /// Who consents to the record.
+    /// The key that signs the consent to the new record.
     by: Key,
 }
 
@@ -63,8 +63,8 @@ impl Renewal {
     }
 }
 
-/// Goal: only who has the old identity sets a new one, only one that consents, and nothing else changes with it. Method: each rule
-/// broken by itself.
+/// A rotation needs the old identity's signature and the new one's consent, and may change only keys. Each case breaks
+/// one rule.
 /// Proves S65 of docs/semantics.md.
 #[test]
 fn new_keys_take_both_identities() {
@@ -98,8 +98,8 @@ fn new_keys_take_both_identities() {
     assert_eq!(outcomes_of(&reply), [Err(Rejection::Denied)]);
 }
 
-/// Goal: with new keys the old identity signs nothing any more, the sessions of that time have ended, and all identities can be
-/// followed. Sixteen times is the most.
+/// After a rotation, the old identity cannot sign, earlier sessions have ended, and every identity stays on record. A
+/// user can rotate at most sixteen times.
 /// Proves S30, S65 of docs/semantics.md.
 #[test]
 fn the_old_keys_end() {
@@ -131,7 +131,7 @@ fn the_old_keys_end() {
     draft.push(login);
     let reply = cluster.submit(&thief.by_identity(&cluster, &draft));
     assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");
-    // A session that is opened since counts, until all are ended by a new password.
+    // A session opened afterwards is valid until `EndSessions`, which a password change sends.
     let mut draft = Draft::new();
     let login = alice.login(&cluster, 2);
     draft.push(login);

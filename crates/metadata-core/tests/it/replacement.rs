@@ -1,4 +1,4 @@
-//! A lost volume is replaced by the standing policy: the descriptor, and for a storage node the layout.
+//! Replacing a lost volume under the replacement policy: the descriptor changes, and for a storage node the layout too.
 
 use coffer_metadata_core::query;
 use coffer_model::descriptor::{Descriptor, ReplacementPolicy, join_token_hash};
@@ -16,7 +16,7 @@ fn token() -> Key {
     Key::of("join token")
 }
 
-/// A cluster with a policy, of the version that acts on it.
+/// A cluster at core version 3 with a replacement policy.
 fn with_policy() -> Cluster {
     let mut cluster = Cluster::new().of_version_3();
     set_policy(&mut cluster);
@@ -33,15 +33,15 @@ fn newcomer(word: &str) -> (NodeId, Key) {
     (NodeId::from_bytes(id16(word)), Key::of(word))
 }
 
-/// The next descriptor, in which a newcomer has the place of the first node that has it now.
+/// The next descriptor, in which `new` replaces the node at index `at`.
 fn replaced(cluster: &Cluster, at: usize, new: &(NodeId, Key)) -> Descriptor {
     let former = cluster.descriptor();
     let lost = former.nodes[at].id;
     former.with_node_replaced(lost, new.0, new.1.public_key()).unwrap()
 }
 
-/// Goal: a newcomer gets the share of the lost node, and the layout before is given up only when the
-/// newcomer has proven it. Method: a file is there before; the newcomer proves last.
+/// The new node gets the lost node's partitions, and the previous layout is retired only after its proof, which comes
+/// last.
 #[test]
 fn a_newcomer_gets_the_share_and_has_to_prove_it() {
     let mut cluster = with_policy();
@@ -73,8 +73,8 @@ fn a_newcomer_gets_the_share_and_has_to_prove_it() {
     let signed = &layouts.signed[0];
     let read = Layout::verify_replaced(signed, &cluster.id, &administrators, &pairs);
     assert_eq!(read.as_ref(), Ok(after));
-    assert!(query::nodes(&cluster.tables).unwrap().is_empty(), "where the lost one was");
-    assert!(query::proofs(&cluster.tables).unwrap().is_empty(), "what the lost one had");
+    assert!(query::nodes(&cluster.tables).unwrap().is_empty(), "the lost node's report is removed");
+    assert!(query::proofs(&cluster.tables).unwrap().is_empty(), "the lost node's proof is removed");
     check_ignored("the same again", &mut cluster, op);
     let proof = cluster.proof(1, 2, 3);
     check_ignored("a proof by the lost one", &mut cluster, proof);
@@ -87,7 +87,7 @@ fn a_newcomer_gets_the_share_and_has_to_prove_it() {
         check_logged(&mut cluster, proof);
         assert_eq!(cluster.layouts().signed.len(), left);
     }
-    // Administrators go on from there.
+    // Administrators can build on the resulting layout.
     let layout = cluster.layout_on(3, &[1, 0, 2]);
     let op = cluster.next_layout(&layout);
     check_logged(&mut cluster, op);
@@ -113,8 +113,7 @@ fn a_member_is_replaced_and_the_layout_stays() {
     cluster.tick_by(1);
 }
 
-/// Goal: nobody is replaced but by the token of a policy, with a majority, at the version that knows of
-/// it. Method: each of them is taken away once.
+/// A replacement needs a policy, its join token, a majority of members and core version 3. Each case omits one.
 #[test]
 fn what_the_policy_does_not_allow_is_ignored() {
     let base = with_policy();
@@ -144,7 +143,7 @@ fn what_the_policy_does_not_allow_is_ignored() {
     check_ignored("no policy", &mut without.clone(), op);
 }
 
-/// Where newcomers are lost before they have proven anything, layouts do not pile up without end.
+/// Replacements that are lost before their proof cannot accumulate layouts without bound.
 #[test]
 fn at_most_eight_layouts_wait_for_newcomers() {
     let mut cluster = with_policy();
@@ -165,7 +164,6 @@ fn at_most_eight_layouts_wait_for_newcomers() {
     check_logged(&mut cluster, op);
 }
 
-/// A node that holds nothing leaves the layout as it is.
 #[test]
 fn a_node_without_a_share_is_replaced_without_a_layout() {
     let mut cluster = with_policy();

@@ -1,4 +1,4 @@
-//! Purge requests and retention rules: who may make them, when they act, and what they never remove.
+//! Purge requests and retention rules: who may create them, when they apply, and what they never remove.
 
 use coffer_metadata_core::retention::{Scan, pending_requests, unfinished};
 use coffer_metadata_core::{Reply, Table, Tables, query};
@@ -72,7 +72,7 @@ impl World {
         self.by_identity(op).unwrap();
     }
 
-    /// Lets time pass without a jump, and does what is due then.
+    /// Advances time without a clock jump, then runs all due purges.
     fn pass(&mut self, mut ms: u64) {
         while ms > 0 {
             self.cluster.tick_by(ms.min(DAY_MS));
@@ -91,7 +91,7 @@ impl World {
         due.map(Scan::of_request).chain([Scan::of_rules()]).collect()
     }
 
-    /// One round of a leader. Whatever it proposes must be logged; says whether there is more to do.
+    /// Runs one leader round, asserting that its proposals make progress. Returns whether work remains.
     fn round(&mut self, scan: &mut Scan, size: usize) -> bool {
         let ops = scan.advance(&self.cluster.tables, size).unwrap();
         ops.into_iter().for_each(|op| self.cluster.system(op));

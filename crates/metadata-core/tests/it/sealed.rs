@@ -1,4 +1,4 @@
-//! Sealed sessions: who may leave sealed keys with the cluster, and when they go.
+//! Encrypted session keys: who may store them, and when they are removed.
 
 use coffer_metadata_core::Reply;
 use coffer_metadata_core::query::{self, SealedSession};
@@ -13,7 +13,7 @@ fn sealed(cluster: &Cluster, session: &CertificateHash) -> Option<SealedSession>
     query::sealed_session(&cluster.tables, session).unwrap()
 }
 
-/// The one op of the draft, signed by the user's session, is refused for this.
+/// Asserts that the draft's last op, signed by the user's session, is rejected with `why`.
 fn check_refused(
     what: &str,
     cluster: &mut Cluster,
@@ -42,7 +42,7 @@ fn a_session_leaves_its_sealed_keys_until_it_is_closed() {
     alice.act(&mut cluster, &draft);
     let kept = SealedSession { name: "alice".to_owned(), sealed: vec![1; 4096], ended: false };
     assert_eq!(sealed(&cluster, &session), Some(kept.clone()));
-    // Sealed anew, in the place of the first.
+    // Replace the stored keys.
     let standing = leaf_hash(&cluster, &draft);
     let mut draft = Draft::new();
     draft.seal_session(session, Some(standing), "anew");

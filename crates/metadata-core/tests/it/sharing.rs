@@ -1,5 +1,5 @@
-//! Shared vaults: random changes by four people and a group, against a plain model of who may do what. After every step the servers'
-//! answers agree with the model, and nothing is ever sealed with a key that somebody knows who has lost access.
+//! Shared vaults: random changes by four users and a group, compared with a reference model of permissions. After every
+//! step, queries must agree with the model, and nothing may be encrypted with a key that a revoked user knows.
 
 mod continuity;
 mod everybody;
@@ -30,21 +30,21 @@ use proptest::prelude::*;
 use crate::kit::{Cluster, Draft, User, inode, key, submission};
 use crate::renewals::Renewal;
 
-/// Alice, whose home it is, and three others.
+/// Alice, who owns the home, and three other users.
 const PEOPLE: [&str; 4] = ["alice", "bob", "carol", "dave"];
 const ALICE: usize = 0;
 const BOB: usize = 1;
 const CAROL: usize = 2;
 const DAVE: usize = 3;
-/// The group, where a list names somebody.
+/// The index that denotes the group on access lists.
 const TEAM: usize = 4;
 
-/// A cluster of the version that can share, and four people.
+/// A cluster at core version 6 with four users and a group.
 struct World {
     cluster: Cluster,
     people: Vec<User>,
     made: u32,
-    /// The group's id, what stands for it on lists, and its home.
+    /// The group's ID, its identity on access lists, and its home.
     team: (PrincipalId, PublicKey, InodeId),
 }
 
@@ -85,7 +85,7 @@ impl World {
         });
     }
 
-    /// The list of a group's home, under a new key.
+    /// An access record for the group's home, with a rotated key.
     fn team_record(&self, draft: &mut Draft, members: &[Member]) -> AccessLeaf {
         let (owner, _, home) = self.team;
         let former = self.vault(home).map_or(0, |state| state.epoch);
@@ -106,7 +106,7 @@ impl World {
         }
     }
 
-    /// Alice says who else is in the group, as an administrator or not.
+    /// Alice sets the group's other members, each with an admin flag.
     fn set_team(&mut self, others: &[(usize, bool)]) {
         let role = |is_admin: bool| if is_admin { Role::Admin } else { Role::Writer };
         let mut members = vec![self.member(ALICE, Role::Admin, None)];
@@ -136,7 +136,7 @@ impl World {
         load(&self.cluster.tables, Table::SharedVaults, inode.as_bytes()).unwrap()
     }
 
-    /// All shared vaults on the way up from an inode, the nearest first, whether their lists count there or not.
+    /// All shared vaults that contain an inode, nearest first, ignoring restrictions.
     fn vaults(&self, inode: InodeId) -> Vec<(InodeId, VaultState)> {
         let (mut at, mut vaults) = (Some(inode), Vec::new());
         while let Some(inode) = at {
@@ -146,7 +146,6 @@ impl World {
         vaults
     }
 
-    /// The generation of the key of an inode.
     fn generation(&self, inode: InodeId) -> u32 {
         match (self.vault(inode), self.state(inode).parent) {
             (Some(state), _) => state.epoch,
@@ -164,7 +163,7 @@ impl World {
         inode(&format!("made {}", self.made))
     }
 
-    /// Submits a draft as a client does that has read the access records of these places just now.
+    /// Submits a draft that cites the current access records of these inodes.
     fn submit(
         &mut self,
         person: usize,
@@ -199,7 +198,7 @@ impl World {
         }
     }
 
-    // -- drafts, sealed with the keys that there are --------------------------------------------------
+    // Drafts that use the current key generations.
 
     fn wrap(generation: u32) -> Vec<u8> {
         let number = if generation > 1 { generation.to_le_bytes().to_vec() } else { Vec::new() };
@@ -229,7 +228,7 @@ impl World {
         attrs.leaf.generation = self.generation(inode);
     }
 
-    /// The name something gets, and its former key where it gets another one.
+    /// An item's new entry, and its previous key if the key is rotated.
     fn renamed(
         &self,
         draft: &mut Draft,
@@ -270,7 +269,7 @@ impl World {
         Member { principal: user.principal, identity: user.identity.public_key(), role, until }
     }
 
-    /// An access list with Alice and some others, under a new key.
+    /// Shares an inode with Alice and `others`, and rotates its key.
     fn share(
         &self,
         draft: &mut Draft,
@@ -327,8 +326,8 @@ impl World {
         members.iter().map(key).collect()
     }
 
-    /// Renews what a client renews before it seals something at a place: the root keys of vaults from the top down, then
-    /// the keys on the way from there.
+    /// Rotates stale keys as a client does before a write: vault root keys from the top down, then the keys on the
+    /// path.
     fn refresh(&mut self, person: usize, place: InodeId) {
         let vaults = self.vaults(place);
         for (at, (vault, _)) in vaults.iter().enumerate().rev() {
@@ -371,7 +370,7 @@ impl World {
         };
         let change = Change { key: vault, expected: Some(state.record), leaf };
         draft.push(Op::Rekey { vault: change });
-        // Where nobody has lost access, and for who may not write there, it is refused.
+        // A rekey is rejected if nobody has lost access, or if the author cannot write there.
         let outcome = self.submit(person, &draft, &[vault]);
         let is_fine = matches!(
             outcome,
@@ -391,7 +390,7 @@ impl World {
         row.row.leaf
     }
 
-    /// What a client does that is told to renew keys first.
+    /// Submits a draft, rotating keys and retrying on `KeysStale` as a client does.
     fn act(
         &mut self,
         person: usize,
@@ -413,7 +412,7 @@ impl World {
     }
 }
 
-// -- the plain model --------------------------------------------------------------------------------
+// The reference model.
 
 #[derive(Clone, Debug)]
 struct Node {
@@ -432,7 +431,7 @@ struct List {
 
 struct Model {
     nodes: Vec<Node>,
-    /// Who is in the group beside Alice, and whether as an administrator.
+    /// The group's members other than Alice, each with an admin flag.
     team: Vec<(usize, bool)>,
 }
 
@@ -540,7 +539,7 @@ fn action() -> impl Strategy<Value = Action> {
 struct Play {
     world: World,
     model: Model,
-    /// The latest key of each file and directory that each person has ever been able to open.
+    /// The latest key generation of each inode that each user could ever decrypt.
     known: BTreeMap<(usize, InodeId), u32>,
 }
 
@@ -652,7 +651,7 @@ impl Play {
                 }
             }
             Action::Undelete { node, directory, name } => {
-                // What others removed before somebody came is for another test.
+                // Only Alice restores here. Another test covers items removed before a user joined.
                 let who_may = who == ALICE;
                 let Some(at) = self.pick(*node, |_, node| !node.is_live) else { return };
                 let Some(to) = self.pick(*directory, is_directory) else { return };
@@ -669,7 +668,7 @@ impl Play {
                     return;
                 }
                 let other_vault = model.vault(old) != model.vault(to);
-                // Where others know its key, it gets another one.
+                // Retry with a rotated key if the current one is exposed.
                 outcome = Err(Rejection::KeysStale);
                 for renewed in [other_vault, true] {
                     if outcome == Err(Rejection::KeysStale) {
@@ -731,12 +730,12 @@ impl Play {
         self.check_readers();
     }
 
-    /// Nobody who may not read there now can open what was just sealed with the key of a node.
+    /// Asserts that no user without read access knows the node's current key.
     fn check_sealed(&self, node: usize) {
         let (inode, now) = (self.model.nodes[node].inode, self.world.cluster.time());
         let vaults = self.world.vaults(inode);
-        // Who has lost access to a vault above knows its key until somebody writes there, and with it those of the vaults
-        // below. Whoever has only one of those cannot change that.
+        // A user revoked from an enclosing vault knows its key, and thus the nested vaults' keys, until the next write
+        // there. A member of only a nested vault cannot rotate it.
         let above = vaults.iter().take_while(|(_, state)| !state.restricted).count();
         let is_pending = (1..=above).any(|at| {
             let next = vaults.get(at + 1).map(|(above, next)| (*above, next.epoch));
@@ -759,7 +758,7 @@ impl Play {
         }
     }
 
-    /// Whether the root key of the nearest vault has reached somebody: by its own list, or through the vaults above.
+    /// Whether a user can obtain the nearest vault's root key, from its own list or through enclosing vaults.
     fn can_open(&self, who: usize, inode: InodeId) -> bool {
         let vaults = self.world.vaults(inode);
         for (at, (vault, state)) in vaults.iter().enumerate() {
@@ -778,7 +777,7 @@ impl Play {
         who == ALICE
     }
 
-    /// Servers and model agree on who may read what; whoever may learns the keys.
+    /// Asserts that queries and the model agree on read access, and records the keys that readers learn.
     fn check_readers(&mut self) {
         let now = self.world.cluster.time();
         for node in 0..self.model.nodes.len() {
@@ -809,8 +808,8 @@ impl Play {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, max_shrink_iters: 4000, ..ProptestConfig::default() })]
 
-    /// Goal: servers grant what the plain model grants, and whoever has lost access can open nothing that is sealed later.
-    /// Method: random changes by four people, of whom some are in a group; each renews keys only where the servers demand it.
+    /// Permissions match the model, and a revoked user cannot decrypt later writes. Users rotate keys only when an op
+    /// is rejected for stale keys.
     /// Proves S56, S57, S59 of docs/semantics.md.
     #[test]
     fn who_has_lost_access_opens_nothing_new(
@@ -819,13 +818,13 @@ proptest! {
     ) {
         let mut play = Play::new(version);
         for (who, action) in steps {
-            // Alice does more than others: without her nothing is shared.
+            // Give Alice more share actions, since all sharing starts with her.
             play.step(if who == 3 && matches!(action, Action::Share { .. }) { ALICE } else { who }, &action);
         }
     }
 }
 
-// -- single rules -----------------------------------------------------------------------------------
+// Individual rules.
 
 /// A folder of Alice's that is shared with Bob, with a file in it.
 fn shared_folder(role: Role) -> (World, InodeId, InodeId) {
@@ -855,7 +854,7 @@ impl World {
     }
 }
 
-/// Goal: a change that crosses a revocation is refused, whichever came first to its author's mind.
+/// A write that races with a change of the access list is rejected.
 #[test]
 fn a_change_under_a_former_list_is_refused() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
@@ -878,7 +877,7 @@ fn a_change_under_a_former_list_is_refused() {
     assert_eq!(world.submit_citing(BOB, &draft, Vec::new()), Err(Rejection::AccessChanged));
 }
 
-/// Goal: what was deleted or replaced before somebody came stays with those who were there.
+/// A new member cannot see items that were deleted or replaced before they joined.
 /// Proves S61 of docs/semantics.md.
 #[test]
 fn newcomers_see_no_former_content() {
@@ -922,7 +921,7 @@ fn newcomers_see_no_former_content() {
     assert_eq!(world.submit(2, &draft, &[folder]), Err(Rejection::Denied));
 }
 
-/// Goal: what is moved into a share, or opened to those above, does not bring its past along.
+/// Moving an item into a share, or lifting its restriction, does not reveal its history.
 /// Proves S61 of docs/semantics.md.
 #[test]
 fn the_past_of_what_is_moved_in_stays_behind() {
@@ -950,7 +949,7 @@ fn the_past_of_what_is_moved_in_stays_behind() {
     };
     assert_eq!((seen(&world, ALICE), seen(&world, BOB)), ((3, true), (1, false)));
 
-    // Restricted to Alice, written to, and opened again: Bob sees what there is now.
+    // Restrict it to Alice, write, and lift the restriction. Bob sees only the current version.
     for restricted in [true, false] {
         let mut draft = Draft::new();
         world.share(&mut draft, private, &[], restricted);
@@ -965,7 +964,7 @@ fn the_past_of_what_is_moved_in_stays_behind() {
     assert_eq!((seen(&world, ALICE).0, seen(&world, BOB).0), (5, 1));
 }
 
-/// Goal: whose time is set to the past knows the key no more than who is taken off the list.
+/// An expiry in the past requires a key rotation, as removing the member does.
 #[test]
 fn a_time_in_the_past_takes_the_key_away() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
@@ -978,7 +977,7 @@ fn a_time_in_the_past_takes_the_key_away() {
     assert_eq!(world.submit(ALICE, &draft, &[folder]), Err(Rejection::Invalid(Rule::NextKey)));
 }
 
-/// Goal: a writer cannot make himself more than that, nor lock others out again and again.
+/// A writer can neither raise their own role nor force needless rotations.
 #[test]
 fn a_writer_changes_no_list() {
     let (mut world, folder, _) = shared_folder(Role::Writer);
@@ -989,7 +988,7 @@ fn a_writer_changes_no_list() {
     draft.push(Op::Rekey { vault });
     let refused = world.submit(BOB, &draft, &[folder]);
     assert_eq!(refused, Err(Rejection::Invalid(Rule::NothingToRenew)));
-    // Now there is a reason for a new key, but not for a new list.
+    // An expiry justifies a new key, but not a new list.
     let mut draft = Draft::new();
     let until = world.cluster.time().plus_ms(1000);
     world.share(
@@ -1012,7 +1011,7 @@ fn a_writer_changes_no_list() {
     assert_eq!(world.submit(BOB, &draft, &[folder]), Err(Rejection::Invalid(Rule::AccessRecord)));
 }
 
-/// Goal: the owner stays on every list; nobody is listed with a key that is not theirs.
+/// The owner stays a permanent admin, and every member is listed with their own identity.
 #[test]
 fn a_list_names_whom_it_must() {
     let (mut world, folder, _) = shared_folder(Role::Admin);
@@ -1045,7 +1044,7 @@ fn a_list_names_whom_it_must() {
     assert_eq!(refused(&|_| ()), Ok(()));
 }
 
-/// Goal: a suspended user can do nothing, from the moment of the order on; old sessions do not come back with the user.
+/// Suspension takes effect at once, and lifting it does not revive old sessions.
 #[test]
 fn a_suspended_user_has_no_session() {
     let (mut world, _, file) = shared_folder(Role::Writer);
@@ -1073,7 +1072,8 @@ fn a_suspended_user_has_no_session() {
     world.write_as(BOB, file);
 }
 
-/// Goal: a group consists of users, for good, with an administrator; and whoever names it has its present key.
+/// A group's members are users without expiry, at least one of them an admin. A list that includes the group must use
+/// its current key.
 /// Proves S63 of docs/semantics.md.
 #[test]
 fn what_a_group_may_be() {
@@ -1097,7 +1097,7 @@ fn what_a_group_may_be() {
         assert_eq!(world.submit(ALICE, &draft, &[]), refused, "{members:?}");
     }
 
-    // The list was made before somebody left the group.
+    // The list was built before the group's key was rotated.
     let mut late = Draft::new();
     world.share(&mut late, folder, &[(TEAM, Role::Writer, None)], false);
     world.set_team(&[]);
@@ -1113,14 +1113,14 @@ fn what_a_group_may_be() {
     draft.blob(encode(&keys.collect::<Vec<_>>()));
     assert_eq!(world.submit(ALICE, &draft, &[folder]), Err(Rejection::NotFound));
 
-    // Nobody else can have its name, or make it anew.
+    // The group cannot be created again, by its founder or anyone else.
     let mut draft = Draft::new();
     world.create_group(&mut draft);
     assert_eq!(world.submit(ALICE, &draft, &[]), Err(Rejection::NameTaken));
     assert_eq!(world.submit(BOB, &draft, &[]), Err(Rejection::Denied));
 }
 
-/// Goal: only who administers a group says who is in it, and only its administrators administer what is shared with it.
+/// Only a group's admins can change its members, or administer what is shared with it.
 /// Proves S64 of docs/semantics.md.
 #[test]
 fn members_of_a_group_administer_nothing() {
@@ -1150,8 +1150,7 @@ fn members_of_a_group_administer_nothing() {
     assert_eq!(world.submit(BOB, &draft, &[]), Err(Rejection::Denied));
 }
 
-/// Goal: whoever loses access to something has no ticket left that was given before, and others keep theirs. Method: each way to
-/// lose access, one after the other; those who lost it are the ones whose tickets are void from then on.
+/// Each way of losing access invalidates the earlier tickets of exactly the affected users.
 /// Proves S59, S60 of docs/semantics.md.
 #[test]
 fn tickets_end_with_access() {
@@ -1177,7 +1176,7 @@ fn tickets_end_with_access() {
     world.set_team(&[(2, false), (3, false)]);
     let (writer, reader) = (Role::Writer, Role::Reader);
     share(&mut world, folder, &[(BOB, writer, None), (TEAM, writer, None)], false);
-    assert_eq!(losers(&mut world), [] as [usize; 0], "who gets access loses nothing");
+    assert_eq!(losers(&mut world), [] as [usize; 0], "a grant invalidates no ticket");
     share(&mut world, folder, &[(BOB, reader, None), (TEAM, writer, None)], false);
     assert_eq!(losers(&mut world), [BOB]);
     world.set_team(&[(2, false)]);
@@ -1196,20 +1195,20 @@ fn tickets_end_with_access() {
         "the group, with Alice in it, and Bob's time is shorter"
     );
     world.cluster.tick_by(20_000);
-    assert_eq!(losers(&mut world), [BOB], "his time is over");
-    // It ends with the tickets themselves.
+    assert_eq!(losers(&mut world), [BOB], "Bob's access has expired");
+    // The record expires once all affected tickets have.
     world.cluster.tick_by(1_000_000);
     let void = query::void_tickets(&world.cluster.tables, &world.who(BOB)).unwrap();
     assert_eq!(void, 0);
 }
 
-/// Goal: whoever has new keys stays on the lists that name the former identity, and the lists can be changed. Method: Bob renews his
-/// keys; then somebody at a gateway is taken off, which has everybody's custody looked at.
+/// After a key rotation, a user stays on lists under their previous identity, and those lists can still be changed.
+/// Removing a user with gateway custody forces a check of every member.
 /// Proves S65 of docs/semantics.md.
 #[test]
 fn lists_name_former_identities() {
     let (mut world, folder, file) = shared_folder(Role::Writer);
-    // The place of the group in this world's numbering stays free.
+    // A filler user takes the index that `TEAM` reserves.
     let filler = User::join(&mut world.cluster, "erin");
     let gina = User::join_at_gateway(&mut world.cluster, "gina");
     world.people.extend([filler, gina]);
@@ -1230,12 +1229,12 @@ fn lists_name_former_identities() {
     assert_eq!(crate::kit::applied(&renewed), 1);
     let seen = world.generation(folder);
     world.write_as(ALICE, file);
-    assert!(world.generation(folder) > seen, "the keys were renewed that Bob's old ones open");
+    assert!(world.generation(folder) > seen, "keys that Bob's old identity can decrypt were rotated");
     let alone = list(&world, &[(BOB, Role::Writer, None)], false);
     world.submit(ALICE, &alone, &[folder]).unwrap();
 }
 
-/// Goal: whoever joins a group later loses what the group has for a time with everybody else.
+/// A group's expiry also applies to members who joined after the grant.
 /// Proves S60, S63 of docs/semantics.md.
 #[test]
 fn who_joins_later_leaves_with_the_group() {

@@ -1,5 +1,5 @@
-//! A store that fails: the replica stops and says so. It never takes a failure for an answer, for
-//! then it would differ from the other replicas without noticing.
+//! Store failures must stop the replica with an error. Mistaking one for a result would make the replica diverge
+//! silently.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use coffer_model::op::{Base, Op};
 
 use crate::kit::{Cluster, Draft, User, chunk, inode, key, manifest_of, write};
 
-/// Tables whose n-th read fails, or gives bytes that mean nothing.
+/// Tables whose n-th read fails or returns corrupt bytes.
 struct Failing<'a> {
     below: &'a MemoryTables,
     reads: Cell<usize>,
@@ -53,7 +53,7 @@ impl Tables for Failing<'_> {
     }
 }
 
-/// A cluster, and one bundle that has an op of every verb.
+/// A cluster, and a bundle with one op of each kind.
 fn scene() -> (Cluster, Command) {
     let mut cluster = Cluster::new();
     let mut alice = User::join(&mut cluster, "alice");
@@ -69,12 +69,12 @@ fn scene() -> (Cluster, Command) {
     let mut draft = Draft::new();
     draft.remove(&cluster, key(alice.home, "gone"), false);
     alice.act(&mut cluster, &draft);
-    // The remembered requests of before are cleared away by what comes.
+    // Let earlier request results expire, so that the bundle also clears them.
     cluster.tick_by(70_000);
 
     let mut draft = Draft::new();
     draft.create_file(&cluster, key(alice.home, "new"), inode("new"), &[9]);
-    // One slot of three changes, so the old page is read.
+    // Only one of three slots changes, so the old page must be read.
     let head = cluster.head(inode("a")).unwrap();
     let content: BTreeMap<_, _> = [(0, chunk(1)), (1, chunk(20)), (2, chunk(3))].into();
     let change = draft.head(inode("a"), Some(head.hash), 2, Base::Version(1), (3, &content));
@@ -131,11 +131,11 @@ fn no_failing_read_is_taken_for_an_answer() {
     for table in [Table::Pages, Table::Heads, Table::Staged, Table::Usage, Table::RepeatsByTime] {
         assert!(failed_in.contains(&table), "{} was not read", table.name());
     }
-    // Tried again, it goes through as if nothing had been.
+    // A retry on a healthy store gives the normal result.
     assert_eq!(run(&cluster, &command, &tables(0, false)).unwrap(), expected);
 }
 
-/// The same for a purge, of a directory and of a file.
+/// Fails each read in the purge of a directory and of a file.
 #[test]
 fn no_failing_read_lets_a_purge_forget_something() {
     let (mut cluster, _) = scene();
@@ -176,7 +176,7 @@ fn no_failing_read_lets_a_purge_forget_something() {
     }
 }
 
-/// Tables whose values are not looked into, only whether they are there.
+/// Tables whose values are not decoded, only checked for presence.
 const OPAQUE: [Table; 3] = [Table::VaultHashes, Table::Principals, Table::RepeatsByTime];
 
 #[test]
@@ -195,7 +195,7 @@ fn no_damaged_value_is_taken_for_an_answer() {
         let failing = tables(fails_at);
         match run(&cluster, &command, &failing) {
             Err(_) => {}
-            // There was nothing to damage, or nobody looks inside.
+            // The row was absent, or its value is never decoded.
             Ok(answer) => {
                 let table = failing.failed_in.get().unwrap();
                 assert!(answer == expected || OPAQUE.contains(&table), "{}", table.name());
@@ -204,7 +204,7 @@ fn no_damaged_value_is_taken_for_an_answer() {
     }
 }
 
-/// The same for questions: an error, never half an answer.
+/// A query on a failing store returns an error, never a partial result.
 #[test]
 fn no_question_is_answered_from_a_failing_store() {
     let (cluster, _) = scene();
@@ -242,11 +242,11 @@ fn no_question_is_answered_from_a_failing_store() {
             failed_in: Cell::new(None),
         };
         let healthy = tables(0);
-        ask(&healthy).unwrap_or_else(|error| panic!("question {number}: {error}"));
+        ask(&healthy).unwrap_or_else(|error| panic!("query {number}: {error}"));
         assert!(healthy.reads.get() > 0);
         for fails_at in 1..=healthy.reads.get() {
             let answer = ask(&tables(fails_at));
-            assert!(answer.is_err(), "question {number}, read {fails_at}: {answer:?}");
+            assert!(answer.is_err(), "query {number}, read {fails_at}: {answer:?}");
         }
     }
 }

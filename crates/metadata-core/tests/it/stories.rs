@@ -1,4 +1,4 @@
-//! Single stories, told from beginning to end.
+//! Individual scenarios: hashes, trash, content, the feed, sessions, charges and depth.
 
 use std::collections::BTreeMap;
 
@@ -39,9 +39,9 @@ fn outcome(cluster: &mut Cluster, user: &mut User, draft: &Draft) -> Result<u64,
     }
 }
 
-// -- hashes ---------------------------------------------------------------------------------------
+// Hashes.
 
-/// A value that comes back is not mistaken for one that never left.
+/// Compare-and-swap is safe from the ABA problem.
 #[test]
 fn the_same_value_again_is_another_leaf() {
     let (mut cluster, mut alice) = alone();
@@ -72,7 +72,7 @@ fn the_same_value_again_is_another_leaf() {
     assert_eq!(refused, Rejection::Conflict { object: Object::Attrs(inode("a")), current });
 }
 
-// -- trash ----------------------------------------------------------------------------------------
+// Trash.
 
 /// Proves S16 of docs/semantics.md.
 #[test]
@@ -90,14 +90,14 @@ fn what_a_reused_name_pointed_at_is_kept_until_it_is_restored() {
     draft.create_file(&cluster, a, inode("new"), &[2]);
     alice.act(&mut cluster, &draft);
     assert_eq!(rows(&cluster, Table::Trash), 1);
-    // Its content can be read all the while.
+    // Its content stays readable.
     let found = query::content(&cluster.tables, alice.principal, &inode("old"), 0, 0, 9);
     assert_eq!(found.unwrap().unwrap().chunks, [chunk(1).chunk]);
     let mut draft = Draft::new();
     draft.undelete(&cluster, b, inode("old"), Kind::File);
     alice.act(&mut cluster, &draft);
     assert_eq!(rows(&cluster, Table::Trash), 0);
-    // What a rename replaces goes the same way.
+    // A file that a rename replaces also goes to the trash.
     let mut draft = Draft::new();
     draft.rename(&cluster, b, a);
     alice.act(&mut cluster, &draft);
@@ -105,7 +105,7 @@ fn what_a_reused_name_pointed_at_is_kept_until_it_is_restored() {
     check(&cluster);
 }
 
-/// A tombstone is no claim on what was restored under another name.
+/// Reusing a tombstone's name must not trash an inode that was restored elsewhere.
 #[test]
 fn what_was_restored_elsewhere_is_not_in_the_trash() {
     let (mut cluster, mut alice) = alone();
@@ -129,7 +129,7 @@ fn what_was_restored_elsewhere_is_not_in_the_trash() {
         d.create_file(c, a, inode("new"), &[]);
     });
     assert_eq!(rows(&cluster, Table::Trash), 0, "the old file lives");
-    // The same by a rename over the tombstone, of the very file it is about.
+    // Also when the inode itself is renamed over its own tombstone.
     step(&mut cluster, &mut alice, &|c, d| {
         d.remove(c, a, false);
     });
@@ -146,9 +146,9 @@ fn what_was_restored_elsewhere_is_not_in_the_trash() {
     assert_eq!(cluster.entry(&b).unwrap().leaf.state, EntryState::Moved { to: a });
 }
 
-// -- content --------------------------------------------------------------------------------------
+// Content.
 
-/// Whoever carries a bundle cannot make it dearer than what was signed.
+/// A relay cannot increase a bundle's cost by adding unchanged slots.
 #[test]
 fn slots_that_say_nothing_new_cost_nothing() {
     let (mut cluster, mut alice) = alone();
@@ -202,7 +202,6 @@ fn a_restored_version_costs_its_payload_and_needs_no_receipts() {
     check(&cluster);
 }
 
-/// A partial version becomes one version, once.
 #[test]
 fn a_partial_version_is_taken_up_once() {
     let (mut cluster, mut alice) = alone();
@@ -211,11 +210,11 @@ fn a_partial_version_is_taken_up_once() {
     let mut draft = Draft::new();
     draft.stage(alice.home, part, &first, 100);
     alice.act(&mut cluster, &draft);
-    // Nobody sees it as a file.
+    // It is not visible as a file.
     let seen = query::content(&cluster.tables, alice.principal, &inode("a"), 0, 0, 9);
     assert!(matches!(seen, Err(QueryError::NotFound)), "{seen:?}");
     check(&cluster);
-    // It goes on, and then becomes the first version of a file that is made with it.
+    // Extend it, then create a file with it as the first version.
     let all: BTreeMap<_, _> = (0..150).map(|slot| (slot, chunk(slot))).collect();
     let mut draft = Draft::new();
     draft.stage(alice.home, part, &all, 150);
@@ -236,7 +235,7 @@ fn a_partial_version_is_taken_up_once() {
     assert_eq!(rows(&cluster, Table::Feed), 150, "its chunks have their rows already");
     assert_eq!(cluster.staged(&part), None);
     check(&cluster);
-    // Not a second time.
+    // It cannot be committed again.
     let expected = cluster.head(inode("a")).unwrap().hash;
     let mut draft = Draft::new();
     let mut head = draft.head(inode("a"), Some(expected), 2, Base::Staged, (150, &all));
@@ -273,7 +272,7 @@ fn an_answer_names_the_chunks_that_were_asked_for_and_no_more() {
     assert_eq!(missing.unwrap(), None);
 }
 
-// -- the feed -------------------------------------------------------------------------------------
+// The chunk feed.
 
 #[test]
 fn a_node_follows_the_rows_of_its_partitions() {
@@ -283,7 +282,7 @@ fn a_node_follows_the_rows_of_its_partitions() {
     draft.create_file(&cluster, key(alice.home, "a"), inode("a"), &all);
     alice.act(&mut cluster, &draft);
     let nodes: Vec<_> = cluster.nodes.iter().map(|(id, _)| *id).collect();
-    // One copy on one of three nodes, in turn.
+    // One replica per partition, round-robin over three nodes.
     let table = (0..4096).map(|partition| partition % 3).collect();
     let layout = Layout::new(2, 12, 1, nodes.clone(), table).unwrap();
     let mut everything = Vec::new();
@@ -332,7 +331,7 @@ fn parts(number: u64) -> SlotParts {
     SlotParts { chunk: chunk.chunk, length: chunk.length }
 }
 
-// -- sessions and logins --------------------------------------------------------------------------
+// Sessions and logins.
 
 #[test]
 fn a_session_is_known_by_its_key_while_it_is_open() {
@@ -353,8 +352,7 @@ fn a_session_is_known_by_its_key_while_it_is_open() {
     assert_eq!(query::session(&cluster.tables, &certificate, &key).unwrap(), None);
 }
 
-/// A session that closes itself closes after its bundle: what stands behind in the same bundle was
-/// signed with it, before.
+/// The session is checked once per bundle, so ops after its own `CloseSession` still apply.
 #[test]
 fn a_bundle_is_signed_as_of_its_beginning() {
     let (mut cluster, mut alice) = alone();
@@ -374,7 +372,7 @@ fn a_login_finds_the_keyring_and_the_record() {
     assert_eq!(query::login_user(&cluster.tables, &"bob".parse().unwrap()).unwrap(), None);
 }
 
-/// One bundle registers, and opens the first session; the second op relies on the first.
+/// One bundle registers a user and opens their first session, so the second op depends on the first.
 /// Proves S2 of docs/semantics.md.
 #[test]
 fn a_session_of_a_user_who_was_refused_is_refused() {
@@ -392,7 +390,7 @@ fn a_session_of_a_user_who_was_refused_is_refused() {
     assert_eq!(outcomes, [Err(Rejection::NameTaken), Err(Rejection::NotFound)]);
 }
 
-// -- what things cost -----------------------------------------------------------------------------
+// Quota charges.
 
 #[test]
 fn every_name_is_paid_for() {
@@ -427,7 +425,7 @@ fn large_names_and_attributes_are_not_charged() {
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Ok(256));
 }
 
-// -- depth ----------------------------------------------------------------------------------------
+// Path depth.
 
 fn chain(cluster: &Cluster, from: InodeId, word: &str, length: usize) -> (Draft, InodeId) {
     let (mut draft, mut at) = (Draft::new(), from);
@@ -439,8 +437,8 @@ fn chain(cluster: &Cluster, from: InodeId, word: &str, length: usize) -> (Draft,
     (draft, at)
 }
 
-/// FIXME: a rename checks how deep the place is, not how deep the subtree goes. What ends up deeper than a
-/// path may be cannot be seen or changed until the subtree is moved back up.
+/// FIXME: a rename checks the destination's depth, but not the subtree's. Items that end up beyond the limit cannot be
+/// read or changed until the subtree is moved back up.
 #[test]
 fn a_rename_can_put_a_subtree_too_deep() {
     let (mut cluster, mut alice) = alone();
@@ -463,7 +461,7 @@ fn a_rename_can_put_a_subtree_too_deep() {
     let mut draft = Draft::new();
     draft.set_attrs(&cluster, bottom, "deep");
     assert_eq!(outcome(&mut cluster, &mut alice, &draft), Err(Rejection::TooDeep));
-    // Nothing is lost.
+    // Moving it back makes it accessible again.
     let mut draft = Draft::new();
     draft.rename(&cluster, key(low, "right"), right);
     alice.act(&mut cluster, &draft);

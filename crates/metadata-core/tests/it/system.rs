@@ -1,4 +1,4 @@
-//! System ops: what does not check out changes nothing and is not logged.
+//! System ops. An invalid one changes nothing and is not logged.
 
 use coffer_metadata_core::state::{CORE_VERSION_FIRST, CORE_VERSION_MAX};
 use coffer_metadata_core::{
@@ -27,7 +27,7 @@ pub(crate) fn check_logged(cluster: &mut Cluster, op: SystemOp) {
     Checker::new(cluster.id).check(&cluster.tables);
 }
 
-// -- genesis --------------------------------------------------------------------------------------
+// Genesis.
 
 #[test]
 fn a_cluster_begins_once() {
@@ -84,7 +84,7 @@ fn a_beginning_is_signed_by_its_administrators() {
     }
 }
 
-// -- the version of the state machine -------------------------------------------------------------
+// Core versions.
 
 #[test]
 fn a_version_comes_into_force_one_by_one() {
@@ -107,15 +107,14 @@ fn a_version_comes_into_force_one_by_one() {
     check_ignored("the same again", &mut cluster, SystemOp::CoreVersion { version: 2 });
 }
 
-/// Goal: whatever a program knows, the first entry of a log comes to the same state. Method: the number is
-/// spelt out; clusters exist whose first entry came to it.
+/// The value is hard-coded because existing clusters' logs depend on it.
 #[test]
 fn a_cluster_begins_with_the_version_it_always_began_with() {
     assert_eq!(CORE_VERSION_FIRST, 2);
     assert_eq!(query::core_version(&Cluster::new().tables).unwrap(), CORE_VERSION_FIRST);
 }
 
-/// Goal: a program that is too old for its group stops, and does not come to another state than the others.
+/// An outdated build stops instead of diverging from its Raft group.
 #[test]
 fn a_version_that_is_not_known_here_stops_the_replica() {
     let mut cluster = Cluster::new();
@@ -143,7 +142,7 @@ fn nothing_counts_before_the_beginning() {
     }
 }
 
-// -- ticks ----------------------------------------------------------------------------------------
+// Ticks.
 
 #[test]
 fn log_time_is_the_lower_median_of_a_majority() {
@@ -254,11 +253,11 @@ fn a_tick_that_does_not_check_out_is_ignored() {
     }
     let mut cluster = base.clone();
     check_logged(&mut cluster, SystemOp::Tick { readings: pick(&[0, 2, 4]) });
-    // The same readings once more take it nowhere.
+    // Replaying the readings does not advance time.
     check_ignored("a replay", &mut cluster, SystemOp::Tick { readings: pick(&[0, 2, 4]) });
 }
 
-// -- the next descriptor --------------------------------------------------------------------------
+// Descriptor changes.
 
 #[test]
 fn each_descriptor_is_signed_by_the_one_before() {
@@ -337,7 +336,7 @@ fn a_descriptor_that_does_not_follow_is_ignored() {
     check_ignored("the same again", &mut cluster, op);
 }
 
-/// Members, nodes and registration are as the descriptor in force says.
+/// The current descriptor determines the members, the nodes and whether registration is open.
 #[test]
 fn what_counts_is_the_descriptor_in_force() {
     let mut cluster = Cluster::new();
@@ -362,7 +361,7 @@ fn what_counts_is_the_descriptor_in_force() {
     assert_eq!(outcomes, [Err(coffer_model::op::Rejection::InviteRequired)]);
 }
 
-// -- node reports ---------------------------------------------------------------------------------
+// Node reports.
 
 #[test]
 fn a_report_is_by_its_node_and_the_latest_counts() {

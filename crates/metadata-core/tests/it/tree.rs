@@ -1,7 +1,6 @@
-//! What the directory should be: a plain tree in memory, and every reason there is against an op.
-//! Written from the rules (design.md, section 5), not from the code: there are no rows here, no
-//! overlays and no order of checks. An op must be applied where no reason stands against it, and
-//! refused for one of the reasons otherwise.
+//! The reference model: an in-memory tree that lists every rule that an op violates. It is written from the
+//! specification rather than the code, so it has no rows, overlays or order of checks. An op must be applied if it
+//! violates no rule, and otherwise be rejected for one of its violations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,10 +19,10 @@ use coffer_model::time::LogTime;
 
 use crate::kit::manifest_of;
 
-/// What an entry costs beyond its payloads.
+/// The quota charged per entry, in addition to its payloads.
 const ENTRY_BYTES: u64 = 256;
 
-/// Which chunk is in which slot, of so many.
+/// A file's slot count and the chunk in each slot.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Content {
     pub(crate) slots: u64,
@@ -59,7 +58,7 @@ pub(crate) struct Partial {
     pub(crate) content: Content,
 }
 
-/// A name in a directory, gone or not.
+/// A directory entry, live or a tombstone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Name {
     pub(crate) leaf: EntryLeaf,
@@ -70,13 +69,13 @@ pub(crate) struct Name {
 pub(crate) struct Thing {
     pub(crate) kind: Kind,
     pub(crate) home: InodeId,
-    /// Its name, or the last it had; none for the root of a home.
+    /// Its current or last name; `None` for a home's root.
     pub(crate) place: Option<EntryKey>,
     pub(crate) named: bool,
     pub(crate) names: BTreeMap<NameTag, Name>,
     pub(crate) versions: Vec<Version>,
     pub(crate) attrs: Hash,
-    /// How long their payload is.
+    /// The size of the attributes' payload.
     attrs_bytes: u64,
 }
 
@@ -87,30 +86,30 @@ pub(crate) struct Used {
     pub(crate) rows: u64,
 }
 
-/// Everything.
+/// The complete state of the model.
 #[derive(Clone)]
 pub(crate) struct World {
     pub(crate) cluster: ClusterId,
-    /// Whether what names have held is kept (core version 5).
+    /// Whether name history is kept (core version 5).
     pub(crate) history: bool,
     pub(crate) owners: BTreeMap<InodeId, PrincipalId>,
     pub(crate) things: BTreeMap<InodeId, Thing>,
-    /// The hash of the leaf each object holds.
+    /// The current leaf hash of each object.
     pub(crate) held: BTreeMap<Object, LeafHash>,
     pub(crate) partials: BTreeMap<StagedKey, Partial>,
-    /// What storage nodes are told to keep, in order.
+    /// The chunk references, in commit order.
     pub(crate) feed: Vec<(ChunkId, u32, InodeId)>,
-    /// How many rows there ever were.
+    /// The number of chunk rows ever created.
     pub(crate) rows_made: u64,
     pub(crate) used: BTreeMap<InodeId, Used>,
-    /// What each inode has charged which home.
+    /// Usage by inode and home.
     charged: BTreeMap<(InodeId, InodeId), Used>,
-    /// Since when what has no name, or was never more than a partial version, has been so.
+    /// The inodes that await purging, with the time at which they were unlinked or last staged.
     pub(crate) gone: BTreeMap<InodeId, LogTime>,
     pages: BTreeSet<(InodeId, Hash)>,
 }
 
-/// An op with what travels beside it, and when and by whom it comes.
+/// An op with its payloads, author and log position.
 pub(crate) struct Case<'a> {
     pub(crate) who: PrincipalId,
     pub(crate) op: &'a Op,
@@ -126,13 +125,13 @@ fn invalid() -> Rejection {
     Rejection::Invalid(Rule::TwoNames)
 }
 
-/// Whether `given` is the reason `reason`; the text of an invalid change is not part of it.
+/// Whether two rejections are equal, ignoring which rule an `Invalid` names.
 pub(crate) fn same(reason: &Rejection, given: &Rejection) -> bool {
     matches!((reason, given), (Rejection::Invalid(_), Rejection::Invalid(_))) || reason == given
 }
 
 impl World {
-    /// Whether a thing exists and hangs, by its last name, from a home.
+    /// Whether an inode exists and is connected to a home through its last name.
     pub(crate) fn is_reachable(&self, inode: InodeId) -> bool {
         let mut at = inode;
         while let Some(thing) = self.things.get(&at) {
@@ -159,7 +158,7 @@ impl World {
         }
     }
 
-    /// A user has come, with an empty home.
+    /// Adds a user with an empty home.
     pub(crate) fn register(&mut self, owner: PrincipalId, registration: &Op) {
         let Op::Register { user, attrs, .. } = registration else { panic!("no registration") };
         let home = user.leaf.home;
@@ -186,9 +185,9 @@ impl World {
         }
     }
 
-    // -- looking --------------------------------------------------------------------------------
+    // Queries.
 
-    /// The way up: the thing itself, then everything above it.
+    /// The inode and its ancestors, nearest first.
     fn up(&self, inode: InodeId) -> Vec<(InodeId, &Thing)> {
         let mut way = Vec::new();
         let mut at = Some(inode);
@@ -200,7 +199,7 @@ impl World {
         way
     }
 
-    /// Whether it and everything above it has a name.
+    /// Whether the inode and all its ancestors are linked.
     pub(crate) fn alive(&self, inode: InodeId) -> bool {
         self.things.contains_key(&inode) && self.up(inode).iter().all(|(_, thing)| thing.named)
     }
@@ -221,9 +220,9 @@ impl World {
         self.things.get(&key.directory)?.names.get(&key.tag)
     }
 
-    // -- judging --------------------------------------------------------------------------------
+    // Validation.
 
-    /// Every reason against an op.
+    /// Every reason for which the op may be rejected.
     pub(crate) fn against(&self, case: &Case<'_>) -> Reasons {
         let mut reasons = Reasons::new();
         let r = &mut reasons;
@@ -400,7 +399,7 @@ impl World {
         }
     }
 
-    /// Against writing to something that stands.
+    /// Checks a write to a live inode.
     fn against_thing(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
         let Some(thing) = self.things.get(&inode) else { return r.push(Rejection::NotFound) };
         if !self.alive(inode) {
@@ -414,7 +413,7 @@ impl World {
         }
     }
 
-    /// Against changing the names of a directory.
+    /// Checks a change to a directory's entries.
     fn against_directory(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
         self.against_thing(case, inode, r);
         let Some(thing) = self.things.get(&inode) else { return };
@@ -426,7 +425,7 @@ impl World {
         }
     }
 
-    /// Against moving something out of a directory, which may be deleted.
+    /// Checks a move out of a directory, which may be deleted.
     fn against_taking_from(&self, case: &Case<'_>, inode: InodeId, r: &mut Reasons) {
         let Some(thing) = self.things.get(&inode) else { return r.push(Rejection::NotFound) };
         if !self.is_reachable(inode) {
@@ -447,7 +446,7 @@ impl World {
         }
     }
 
-    /// Against the shape of a new name, and its payload.
+    /// Checks a new entry and its payload.
     fn against_entry(
         &self,
         case: &Case<'_>,
@@ -501,7 +500,7 @@ impl World {
         (version.leaf.class == class).then(|| version.content.clone())
     }
 
-    /// The content a head's changed slots are put into.
+    /// The content to which a head's changed slots are applied.
     fn base(&self, head: &HeadChange) -> Option<Content> {
         let (inode, leaf) = (head.change.key, &head.change.leaf);
         match head.base {
@@ -568,9 +567,9 @@ impl World {
         }
     }
 
-    // -- doing ----------------------------------------------------------------------------------
+    // Applying ops.
 
-    /// Does what an op says, and gives the bytes it costs.
+    /// Applies an op and returns the bytes charged.
     pub(crate) fn apply(&mut self, case: &Case<'_>) -> u64 {
         let mut cost = 0;
         match case.op {
@@ -664,7 +663,7 @@ impl World {
         cost
     }
 
-    /// New attributes; the former ones are kept, and cost what they are long.
+    /// Replaces the attributes. With history, the previous ones are kept and their size is charged.
     fn put_attrs(&mut self, case: &Case<'_>, attrs: &Change<InodeId, AttrsLeaf>) -> u64 {
         let thing = self.thing_mut(attrs.key);
         let (home, former) = (thing.home, thing.attrs_bytes);
@@ -677,14 +676,14 @@ impl World {
         cost
     }
 
-    /// From here on what names have held is kept. Tombstones of what was purged are of no use for that.
+    /// Enables name history, and drops the tombstones of purged inodes.
     pub(crate) fn begin_history(&mut self) {
         self.history = true;
         let all: Vec<InodeId> = self.things.keys().copied().collect();
         self.forget_names(|inode| !all.contains(&inode));
     }
 
-    /// Tombstones of some inodes go.
+    /// Drops the tombstones of the matching inodes.
     fn forget_names(&mut self, is_gone: impl Fn(InodeId) -> bool) {
         for (directory, thing) in &mut self.things {
             thing.names.retain(|tag, name| {
@@ -711,11 +710,11 @@ impl World {
         }
     }
 
-    /// Everything of an inode goes, and what had its name in it has none any more.
+    /// Removes an inode entirely, and unlinks its children.
     pub(crate) fn purge(&mut self, inode: InodeId) {
         let since = self.gone.remove(&inode).unwrap();
         if let Some(thing) = self.things.remove(&inode) {
-            assert!(!thing.named, "only what has no name is purged");
+            assert!(!thing.named, "only unlinked inodes are purged");
             if let Some(place) = thing.place
                 && self.name(&place).is_some_and(|name| name.leaf.inode == inode)
             {
@@ -786,7 +785,7 @@ impl World {
         cost + payload
     }
 
-    /// New chunks get rows; new chunks and pages cost what they are long.
+    /// Adds feed rows for new chunks, and charges the size of new chunks and pages.
     fn put_content(
         &mut self,
         case: &Case<'_>,
@@ -813,7 +812,7 @@ impl World {
     }
 }
 
-/// The chunks that changes bring to slots that did not hold them.
+/// The changed slots' chunks that differ from those in `base`.
 fn fresh(base: &Content, changes: &[(u64, Slot)]) -> Vec<SlotChunk> {
     changes
         .iter()

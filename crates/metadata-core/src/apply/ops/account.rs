@@ -1,4 +1,4 @@
-//! Users and their sessions.
+//! Account ops: user registration, keyring updates and sessions.
 
 use coffer_model::access::EVERYBODY;
 use coffer_model::bundle::Author;
@@ -78,7 +78,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.charge(&leaf.home, &leaf.home, Usage { bytes: ENTRY_BYTES, inodes: 1, rows: 0 })
     }
 
-    /// Users and groups have names and ids of their own.
+    /// Checks that neither the name nor the ID is taken. Users and groups share one namespace.
     pub(super) fn check_free(&self, name: &UserName, principal: &PrincipalId) -> Result<(), Stop> {
         let name = name.as_str().as_bytes();
         let is_everybody =
@@ -90,7 +90,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_taken { Err(Rejection::NameTaken.into()) } else { Ok(()) }
     }
 
-    /// Uses the invite up, if it is one that counts and its secret has come along.
+    /// Consumes the invite if it is valid and the bundle carries its secret. Returns whether it did.
     pub(super) fn use_invite(&mut self, invite: Option<&Hash>) -> Result<bool, Stop> {
         let Some(invite) = invite.filter(|_| self.context.core_version >= CORE_VERSION_CHANGES)
         else {
@@ -207,7 +207,7 @@ impl<T: Tables> Step<'_, '_, T> {
             .ok_or(Rejection::NotFound)?;
         let user: Row<UserLeaf> =
             load(self.tables, Table::Users, &name)?.ok_or(Rejection::NotFound)?;
-        // An op before this one in the bundle may have closed the session.
+        // An earlier op in the bundle may have closed the session.
         let own = header.author == Author::Session(sealed.key)
             && open_session(self.tables, &sealed.key, self.context.time)?.is_some();
         if !own || user.leaf.custody != Custody::Gateway {

@@ -1,4 +1,4 @@
-//! New files, new versions, and the chunks that they name.
+//! Content ops: create, commit and stage, with their manifest pages and chunk references.
 
 use std::cell::RefCell;
 
@@ -24,9 +24,8 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// The pages of one inode. A store that fails cannot be told of through [`Pages`], so it is kept here
-/// until [`StoredPages::checked`]: an op refused on one replica for its disk's sake would split the
-/// replicas for ever.
+/// The stored manifest pages of one inode. [`Pages`] cannot report a store error, so the error is held until
+/// [`StoredPages::checked`]. Turning a local disk error into a rejection would make the replicas diverge permanently.
 struct StoredPages<'a, T> {
     tables: &'a Overlay<T>,
     inode: InodeId,
@@ -38,7 +37,7 @@ impl<'a, T: Tables> StoredPages<'a, T> {
         Self { tables, inode, failure: RefCell::new(None) }
     }
 
-    /// What came of a look at the pages: a failure of the store goes before everything else.
+    /// Converts the result of a manifest operation. A store error takes precedence.
     fn checked<V>(&self, result: Result<V, ManifestError>) -> Result<V, Stop> {
         match self.failure.take() {
             Some(failure) => Err(failure.into()),
@@ -60,7 +59,7 @@ impl<T: Tables> Pages for StoredPages<'_, T> {
     }
 }
 
-/// The manifest a change starts from.
+/// The manifest to which changed slots are applied.
 struct BaseManifest {
     root: Root,
     slots: u64,
@@ -89,7 +88,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             return Err(invalid(Rule::OneInode));
         }
         if let Some(generation) = self.key_at(&place)? {
-            // Whatever is new has the first key of its own.
+            // A new inode starts at key generation 1.
             let is_first = attrs.leaf.generation == 1
                 && head.is_none_or(|head| head.change.leaf.generation == 1)
                 && leaf.key_generation() == 1;
@@ -132,7 +131,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             return Err(invalid(Rule::OneInode));
         }
         if let Some(generation) = self.key_at(&place)? {
-            // What comes back need not be sealed again.
+            // A restored version need not be re-encrypted.
             let is_new = head.change.leaf.restored == 0;
             let others = attrs.is_some_and(|attrs| attrs.leaf.generation != generation);
             if is_new && head.change.leaf.generation != generation || others {
@@ -167,7 +166,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             if pending_purge::purge_has_begun(self.tables, &key.inode)? {
                 return Err(Rejection::NotFound.into());
             }
-            // What nobody makes a file of is purged some day.
+            // Partial versions that never become a file are eventually purged.
             if self.context.core_version >= CORE_VERSION_CHANGES {
                 let since = self.context.time;
                 pending_purge::put(self.tables, &key.inode, &PendingPurge { since, purge: None })?;
@@ -233,7 +232,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             return Err(invalid(Rule::RestoredVersion));
         }
         let payload = match head.base {
-            // What comes back need not be sealed again.
+            // A restored version need not be re-encrypted.
             Base::Version(version) if restored && self.keeps_history() => {
                 let former = self.version_row(inode, version)?.ok_or(Rejection::Manifest)?;
                 if former.leaf.payload != leaf.payload {
@@ -261,7 +260,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         Ok(())
     }
 
-    /// The manifest of a version of the same file and class.
+    /// The manifest of an existing version, which must have the same chunk class.
     fn version(
         &self,
         inode: &InodeId,
@@ -287,8 +286,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         }
     }
 
-    /// Puts the op's changed slots into a manifest, checks the signed root, and makes the rows that
-    /// storage nodes follow. The chunks are named from here on.
+    /// Applies the op's changed slots to a manifest, checks the signed root, and appends the new chunks to the feed.
+    /// From here on, the chunks are referenced.
     fn put_slots(
         &mut self,
         inode: &InodeId,
@@ -339,7 +338,7 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
             self.tables.put(Table::Feed, &position.to_be_bytes(), stored);
         }
         if position > first {
-            // Nodes may have forgotten what no commit named in time.
+            // Nodes may have deleted chunks whose receipts expired before the commit.
             match receipts_until {
                 Some(until) if until >= self.context.time => {}
                 _ => return Err(Rejection::ReceiptsExpired.into()),
@@ -349,7 +348,8 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         self.charge(home, inode, Usage { bytes, inodes: 0, rows: position - first })
     }
 
-    /// Refuses a chunk that another file named before: who only knows its id would get its bytes.
+    /// Rejects a chunk that another file already references. Otherwise, knowing a chunk's ID would be enough to read
+    /// it.
     fn check_owner(&self, chunk: &ChunkId, inode: &InodeId) -> Result<(), Stop> {
         let (from, to) = (row_key(chunk, 0), row_key(chunk, u64::MAX));
         match self.tables.scan(Table::Rows, &from, &to, 1)?.first() {
@@ -360,15 +360,13 @@ impl<'c, T: Tables> Step<'_, 'c, T> {
         }
     }
 
-    /// The changed slots that came with this op.
     fn changed_slots(&self) -> &'c [(u64, Slot)] {
         self.context.slots.get(&self.at.index).copied().unwrap_or_default()
     }
 }
 
-/// The chunks that were not in their slots before. A change to what is there already does not show in
-/// the signed root, so whoever carries the bundle could have put it in: it makes no row and costs
-/// nothing.
+/// The chunks that differ from their slots' previous contents. A no-op change does not affect the signed root, so a
+/// relay could have injected it. It therefore creates no row and is not charged.
 fn fresh_chunks(
     pages: &impl Pages,
     from: &BaseManifest,

@@ -16,12 +16,12 @@ use crate::apply::tree::{Place, any_place};
 use crate::state::{CORE_VERSION_CONTINUITY, Continuity, ListedGroup, Usage, continuity_key, load};
 use crate::tables::{Table, TableError, Tables};
 
-/// Users whose history one change preserves: a full group. The others are treated as new.
+/// The most users whose history one change preserves: the size of a full group. Any others are treated as new.
 const READERS_MAX: usize = 1024;
-/// List entries that are read for each side of a change.
+/// The most access list entries read for each side of a change.
 const ENTRIES_MAX: usize = 8192;
-/// List entries that the ops of one bundle read before further such ops are rejected, and clients retry them. A move is a
-/// small op, so the size of a bundle does not bound this work.
+/// The most list entries that one bundle may read. Further ops that need lists are rejected, and clients retry them. A
+/// move is a small op, so the bundle size does not bound this work.
 const BUNDLE_ENTRIES_MAX: usize = 16_384;
 
 /// The principals on some access lists, and the members of the groups among them.
@@ -32,7 +32,6 @@ pub(super) struct Audience {
 }
 
 impl Audience {
-    /// Adds one list.
     pub(super) fn add_list(
         &mut self,
         tables: &impl Tables,
@@ -105,8 +104,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(false)
     }
 
-    /// Records what those of `after` who can read at `item` see of its history, before that changes. Returns what the
-    /// record costs.
+    /// Records how much of the item's history each current reader who is also in `after` can see. Call it before the
+    /// change. Returns the usage to charge for the record.
     pub(super) fn preserve_history(
         &mut self,
         item: &Place,
@@ -119,7 +118,8 @@ impl<T: Tables> Step<'_, '_, T> {
         let mut before = Audience::default();
         before.add_vaults(self.tables, &item.vaults)?;
         self.context.list_entries_read.set(entries_read + before.entries_read + after.entries_read);
-        // A user sees all of their own home. A group as the owner would pass that on to its members.
+        // Skip the owner. A user sees their entire home anyway, and an owning group would pass that visibility on to
+        // its members.
         let (owner, at) = (owner(self.tables, &item.home)?, self.at.sequence);
         let staying = before.principals.intersection(&after.principals);
         let (mut readers, mut at_item) = (Vec::new(), Readers::at(item));

@@ -1,4 +1,4 @@
-//! Who has fetched what somebody published. Each user counts once.
+//! Download counts for published items. Each user is counted once.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -12,7 +12,7 @@ use crate::state::{download_key, load};
 use crate::tables::{Table, Tables};
 
 impl<T: Tables> Step<'_, '_, T> {
-    /// Counts only what lies directly in a directory that is there for everybody, and not for its owner.
+    /// Counts only direct children of a public directory, and not downloads by the owner.
     pub(super) fn count_download(&mut self, inode: &InodeId) -> Result<(), Stop> {
         let who = self.context.header.principal;
         let place = live_place(self.tables, inode, None)?;

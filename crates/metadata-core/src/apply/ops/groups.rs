@@ -1,4 +1,4 @@
-//! Groups of users.
+//! Group creation.
 
 use coffer_model::access::{AccessLeaf, SEALED_PATH_BYTES_MAX};
 use coffer_model::encoding::encode;
@@ -14,7 +14,7 @@ use crate::apply::tree::live_place;
 use crate::state::{InodeState, Row, Usage, load};
 use crate::tables::{Table, Tables};
 
-/// The first key of a group.
+/// The epoch of a group's first key.
 const FIRST_EPOCH: u32 = 1;
 
 impl<T: Tables> Step<'_, '_, T> {

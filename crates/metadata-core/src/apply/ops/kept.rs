@@ -1,7 +1,7 @@
-//! What names and attributes have held stays, from core version 5 on.
+//! History of entries and attributes, kept from core version 5 on.
 //!
-//! [`Table::Entries`] has the live names. The tombstone of a name that holds nothing now is in [`Table::Removed`]; what was
-//! replaced is in [`Table::Former`]. Each row there knows both ends of the time for which the name held its inode.
+//! [`Table::Entries`] holds live entries, [`Table::Removed`] the tombstones of unused names, and [`Table::Former`]
+//! superseded rows. Each history row records the start and end of the interval in which the name pointed to its inode.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -19,7 +19,7 @@ use crate::state::{
 };
 use crate::tables::{Overlay, Table, TableError, Tables};
 
-/// What stands under a name: the live leaf, or the tombstone of the last one.
+/// The current row of a name: its live entry or its latest tombstone.
 pub(crate) fn standing(
     tables: &impl Tables,
     key: &EntryKey,
@@ -31,14 +31,14 @@ pub(crate) fn standing(
     }
 }
 
-/// How many versions a name counts for an inode; a directory is one, and so is what was purged.
+/// The number of versions that an inode adds to its name's count. A directory or a purged file counts as one.
 pub(crate) fn versions_of(tables: &impl Tables, inode: &InodeId) -> Result<u64, TableError> {
     let head: Option<Row<HeadLeaf>> = load(tables, Table::Heads, inode.as_bytes())?;
     Ok(head.map_or(1, |head| head.leaf.version))
 }
 
-/// Puts the row of a name that was replaced or used again where it stays. A tombstone from before core version 5 has no
-/// beginning, so its own op stands for that. Gives how many versions the name has counted up to the end of it.
+/// Moves the row of a replaced or reused name to [`Table::Former`], and returns the name's version count at the end of
+/// that row. A tombstone from before core version 5 has no recorded start, so its own op is used.
 pub(crate) fn keep_former<T: Tables>(
     tables: &mut Overlay<T>,
     key: &EntryKey,
@@ -64,7 +64,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.context.core_version >= CORE_VERSION_HISTORY
     }
 
-    /// A name gets an inode. What stood there, live or not, is kept.
+    /// Points a name at an inode, and archives the name's previous row, live or not.
     pub(super) fn link(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -75,7 +75,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if self.keeps_history() && row.payload.len() > SEALED_NAME_BYTES_MAX {
             return Err(Rejection::Payload.into());
         }
-        // Former attributes have this tag.
+        // This tag is reserved for previous attributes.
         if self.keeps_history() && entry.key.tag == ATTRS_TAG {
             return Err(invalid(Rule::NewEntry));
         }
@@ -103,7 +103,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// A name that was live becomes a tombstone.
+    /// Replaces a live entry with a tombstone.
     pub(super) fn end_name(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -123,7 +123,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// A name keeps its inode, but the key is sealed anew. That is no event in its history.
+    /// Rewraps an entry's key without changing its inode. This adds nothing to the name's history.
     pub(super) fn reseal(
         &mut self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -140,8 +140,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Before core version 5: keeps what a reused name pointed at, if it is gone and this name was its last. What was
-    /// moved, or restored under another name, has its story there.
+    /// Before core version 5: keeps the row of a reused name if its inode is unlinked and had this name last. An inode
+    /// that was moved, or restored under another name, is tracked under that name.
     fn keep_in_trash(&mut self, key: &EntryKey, row: &Row<EntryLeaf>) -> Result<(), Stop> {
         let state = inode_state(self.tables, &row.leaf.inode)?;
         if state.is_some_and(|state| !state.linked && state.parent == Some(*key)) {
@@ -151,14 +151,14 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// An inode has got another name than this one, which began with the op `began`. Its purge finds it.
+    /// Records a name that the inode had since the op `began` and has now left, so that a purge can find the row.
     pub(super) fn note_left(&mut self, inode: &InodeId, key: &EntryKey, began: OpRef) {
         if self.keeps_history() {
             self.tables.put(Table::LeftNames, &left_name_key(inode, began, key), Vec::new());
         }
     }
 
-    /// An inode leaves the trash, for it gets a name again.
+    /// Removes an inode from the trash before it is linked again.
     pub(super) fn take_from_trash(
         &mut self,
         inode: &InodeId,
@@ -183,7 +183,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if let Some(key) = key {
             self.tables.delete(Table::TrashByHome, &key);
         }
-        // What lost its name under core version 1 never was in this table.
+        // Inodes unlinked under core version 1 were never in this table.
         let began = match began {
             Some(began) => Some(began),
             None => standing(self.tables, last)?
@@ -197,7 +197,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Attributes that were replaced stay, and cost what their payload is long.
+    /// Archives replaced attributes, and charges their payload size.
     pub(super) fn keep_attrs(
         &mut self,
         inode: &InodeId,
@@ -210,7 +210,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.charge(&home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }
 
-    /// Whether a file still has this very version.
+    /// Checks that the file's current version is `head`.
     pub(super) fn require(&self, inode: &InodeId, head: LeafHash) -> Result<(), Stop> {
         self.permitted(any_place(self.tables, inode)?, Role::Reader)?;
         let current: Option<Row<HeadLeaf>> = load(self.tables, Table::Heads, inode.as_bytes())?;

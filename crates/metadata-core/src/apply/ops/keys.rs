@@ -1,5 +1,4 @@
-//! Keys that somebody who has lost access still knows: new ones take their place, at the latest before something is sealed
-//! there again.
+//! Lazy key rotation: a key that a revoked user may know must be rotated before anything else is encrypted with it.
 
 use coffer_model::access::FormerKey;
 use coffer_model::encoding::encode;
@@ -14,12 +13,12 @@ use crate::apply::tree::Place;
 use crate::state::{CORE_VERSION_ACCESS, CORE_VERSION_REVOKE, KeptKey, former_key_key, load};
 use crate::tables::{Table, Tables};
 
-/// What becomes of the key of something that gets another name.
+/// What happens to an item's key when it is moved or restored.
 #[derive(Clone, Copy)]
 pub(super) enum NewKey<'a> {
-    /// It stays, within one vault.
+    /// The key is unchanged. Only allowed within one vault.
     Same,
-    /// It gets a new one, and the former one is kept; the root of a vault has its key elsewhere.
+    /// The key is rotated and the previous one is stored. `None` for a vault root, whose key is not in its entry.
     Renewed(Option<&'a FormerKey>),
 }
 
@@ -54,7 +53,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.reseal(entry, &row)
     }
 
-    /// Checks that a new name is sealed with the present key of its directory.
+    /// Checks that a new entry is encrypted with its directory's current key.
     pub(super) fn check_sealed_for(&self, leaf: &EntryLeaf, place: &Place) -> Result<(), Stop> {
         match self.key_at(place)? {
             Some(generation) if generation != leaf.generation => Err(Rejection::KeysStale.into()),
@@ -62,7 +61,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
     }
 
-    /// Checks the key of something that goes from one name to another, and keeps its former one.
+    /// Validates the key of an item that is moved or restored, and stores its previous key.
     pub(super) fn check_key(
         &mut self,
         old: (&EntryKey, &EntryLeaf, &Place),
@@ -86,7 +85,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         match key {
             NewKey::Same if !is_one_vault => Err(Rejection::AccessChanged.into()),
-            // Whose key it is does not matter where only the owner writes.
+            // Key exposure is irrelevant where only the owner writes.
             NewKey::Same if self.key_at(place)?.is_none() => Ok(()),
             NewKey::Same if self.is_exposed(name, old, was_in)? => Err(Rejection::KeysStale.into()),
             NewKey::Same => {
@@ -125,7 +124,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Whether somebody who has lost access may know the key behind a name: any key on the way from the vault gives it away.
+    /// Whether a revoked user may know an entry's key. Any exposed key on the path from the vault exposes it.
     fn is_exposed(&self, name: &EntryKey, leaf: &EntryLeaf, was_in: &Place) -> Result<bool, Stop> {
         if leaf.is_vault_root() {
             return Ok(false);
@@ -135,7 +134,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         match self.key_at(was_in) {
             Ok(Some(_)) => Ok(false),
-            // In a home that nobody has shared as a whole lies what was moved there, with keys that others know.
+            // An unshared home can contain items that were moved in with keys that others know.
             Ok(None) => {
                 let home = home_as_registered(self.tables, was_in.vault())?;
                 let epoch = home.map_or(1, |home| home.leaf.epoch);
@@ -146,7 +145,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
     }
 
-    /// Keeps the former key of something whose next one a new leaf wraps.
+    /// Checks that the new leaf has the next key generation, and stores the previous key.
     fn keep_key(
         &mut self,
         inode: &InodeId,

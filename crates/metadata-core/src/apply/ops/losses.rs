@@ -1,4 +1,4 @@
-//! Who can open less than before, and from when on. Storage nodes ask for it: tickets that were given before are void there.
+//! Records which users lose access, and when. Storage nodes use these records to invalidate tickets issued earlier.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,22 +13,22 @@ use crate::apply::tree::Place;
 use crate::state::{AccessRow, LOSSES_KEPT_MS, access_key, load, loss_key};
 use crate::tables::{Table, Tables};
 
-/// For more people nothing is noted with one change: their tickets run out by themselves.
+/// A change that affects more users than this records nothing; their tickets expire normally.
 const PEOPLE_MAX: usize = 4096;
-/// How many old notes one new one clears away.
+/// Expired records removed for each new one.
 const NOTES_CLEARED: usize = 4;
-/// Nothing is noted for who had access for a shorter time. Otherwise anybody could make all tickets of somebody else void all the
-/// time, by sharing something and taking it back.
+/// Losing access that lasted less than this is not recorded. Otherwise anyone could keep invalidating another user's
+/// tickets by sharing and revoking.
 const ACCESS_MS_MIN: u64 = 10_000;
-/// How many ends of a group's access are taken over for who joins it.
+/// The most pending expiries of a group that are copied to a new member.
 const ENDS_MAX: usize = 64;
 
-/// Who loses something, by the time when that is so.
+/// The principals who lose access, by the time at which they do.
 type Losses = BTreeMap<LogTime, BTreeSet<PrincipalId>>;
 
 impl<T: Tables> Step<'_, '_, T> {
-    /// Notes who has less by a new list of a vault than by the former one, now or when somebody's time ends. It comes before the
-    /// new list stands.
+    /// Records the members whose access a new list reduces, now or at an expiry. Call it before the new list is
+    /// written.
     pub(super) fn note_shorter_list(
         &mut self,
         vault: &InodeId,
@@ -62,7 +62,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if is_group { self.note_ends_of(&record.owner, &joined) } else { Ok(()) }
     }
 
-    /// Whoever joins a group loses what the group has for a time when that is over.
+    /// Copies a group's pending expiries to its new members.
     fn note_ends_of(&mut self, group: &PrincipalId, joined: &[PrincipalId]) -> Result<(), Stop> {
         let from = loss_key(group, LogTime::from_unix_ms(u64::MAX));
         let to = loss_key(group, self.context.time);
@@ -75,12 +75,14 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Notes that the lists of these vaults, up to the first restricted one, do not count any more for something.
+    /// Records a loss for the members of these vaults, up to the first restricted one, because an item stops inheriting
+    /// their lists.
     pub(super) fn note_left_lists(&mut self, vaults: &[InodeId]) -> Result<(), Stop> {
         let (now, mut people) = (self.context.time, BTreeSet::new());
         for vault in vaults {
             let Some(state) = shared_vault(self.tables, vault)? else { break };
-            // Once for all that leaves a vault at one log time. Ids of vaults and users are random alike.
+            // Record this once per vault and log time. Vault and user IDs are both random, so the vault ID can serve as
+            // the marker.
             let noted = loss_key(&PrincipalId::from_bytes(*vault.as_bytes()), now);
             if self.tables.get(Table::Losses, &noted)?.is_none() {
                 self.tables.put(Table::Losses, &noted, Vec::new());
@@ -94,7 +96,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.note_losses([(now, people)].into())
     }
 
-    /// The same for what goes from one place to another.
+    /// Records a loss for the members of the vaults that an item is moved out of.
     pub(super) fn note_left_place(&mut self, was_in: &Place) -> Result<(), Stop> {
         self.note_left_lists(&was_in.vaults)
     }
@@ -122,7 +124,7 @@ impl<T: Tables> Step<'_, '_, T> {
             for (key, _) in self.tables.scan(Table::Losses, &old, &end, NOTES_CLEARED)? {
                 self.tables.delete(Table::Losses, &key);
             }
-            // A ticket may have been given since the first loss at this log time.
+            // A ticket may have been issued since the first loss at this log time.
             if self.tables.get(Table::Losses, &loss_key(&who, from))?.is_some() {
                 from = from.plus_ms(1);
             }

@@ -1,4 +1,4 @@
-//! What names point at: rename, remove, undelete.
+//! Namespace ops: rename, remove and undelete.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;
@@ -77,7 +77,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.charge(&home, &inode, Usage { bytes: ENTRY_BYTES, inodes: 0, rows: 0 })
     }
 
-    /// Whether a rename may put something in the place of `target`.
+    /// Checks that a rename may replace `target`.
     fn check_replaceable(&self, target: &EntryLeaf, by_directory: bool) -> Result<(), Stop> {
         match (target.kind == Kind::Directory, by_directory) {
             (true, false) => Err(Rejection::IsADirectory.into()),
@@ -143,7 +143,7 @@ impl<T: Tables> Step<'_, '_, T> {
             self.charge(&home, &leaf.inode, name)?;
         }
         self.take_from_trash(&leaf.inode, &state)?;
-        // If it had to be taken over first, it stands elsewhere now.
+        // Migration may have moved the row to another table, so reload it.
         let existing =
             if self.keeps_history() { kept::standing(self.tables, key)? } else { existing };
         self.link(entry, payload.as_deref(), existing)?;
@@ -157,7 +157,8 @@ impl<T: Tables> Step<'_, '_, T> {
         self.count_children(&key.directory, 1)
     }
 
-    /// What was removed from a shared place comes back only for who may write there, and saw it.
+    /// Restoring an item requires write access to its previous directory, and that its removal is visible to the
+    /// author.
     fn check_old_place(
         &mut self,
         state: &InodeState,
@@ -171,7 +172,7 @@ impl<T: Tables> Step<'_, '_, T> {
         let who = self.context.header.principal;
         let last = last_name(self.tables, &leaf.inode, state)?;
         let Some((name, row)) = last else {
-            // Its directory was purged. Nobody can say who had access there.
+            // Its directory was purged, so the access list is unknown and only the owner may restore it.
             let owns = access::owns(self.tables, who, &state.home)?;
             return if owns { Ok(()) } else { Err(Rejection::Denied.into()) };
         };
@@ -185,7 +186,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.check_key((&name, &row.leaf, &was_in), (leaf, place), new_key)
     }
 
-    /// Who moves something vouches for no less than who moved it before: others take later changes for forged.
+    /// A move must not lower `adopted_at`: other clients would treat the changes after it as forged.
     fn check_adopted(&self, old: &EntryLeaf, new: &EntryLeaf) -> Result<(), Stop> {
         let is_lowered = new.adopted_at < old.adopted_at;
         if is_lowered && self.context.core_version >= CORE_VERSION_ACCESS {
@@ -194,7 +195,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// What keeps others out goes only where the owner of the home wants it.
+    /// Only the home's owner may move or remove an item that is or contains a restricted vault.
     fn check_restricted(
         &self,
         inode: &InodeId,
@@ -212,12 +213,12 @@ impl<T: Tables> Step<'_, '_, T> {
         Err(Rejection::Restricted.into())
     }
 
-    /// How many restricted vaults are live at an inode or below it.
+    /// The number of live restricted vaults at or below an inode.
     fn restricted_in(&self, inode: &InodeId) -> Result<u64, Stop> {
         Ok(load(self.tables, Table::Restricted, inode.as_bytes())?.unwrap_or(0))
     }
 
-    /// Counts what an inode brings along: no more above the place it leaves, from now on above the one it gets.
+    /// Transfers an inode's count of restricted vaults from its old ancestors to its new ones.
     pub(super) fn count_restricted(
         &mut self,
         inode: &InodeId,

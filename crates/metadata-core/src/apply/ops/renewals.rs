@@ -1,4 +1,4 @@
-//! Users get new keys, and end the sessions of who may have the old ones.
+//! User key rotation, and ending the sessions that the old keys may have opened.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::{InodeId, PrincipalId};
@@ -13,11 +13,11 @@ use crate::apply::{Stop, suspension};
 use crate::state::{Row, Suspension, after_prefix, load, renewal_key};
 use crate::tables::{Table, Tables};
 
-/// How often a user can get new keys: the former ones stay in the keyring.
+/// The most rotations per user, since every previous key stays in the keyring.
 const RENEWALS_MAX: u32 = 16;
 
 impl<T: Tables> Step<'_, '_, T> {
-    /// No session of the author counts that was opened before this log entry.
+    /// Invalidates all of the author's sessions that were opened before this log entry.
     pub(super) fn end_sessions(&mut self) -> Result<(), Stop> {
         let who = self.context.header.principal;
         if self.tables.get(Table::Principals, who.as_bytes())?.is_none() {
@@ -76,7 +76,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.end_sessions()
     }
 
-    /// The home's root key is another one as well, for the same single member.
+    /// Rotates the home's root key. The user remains its only member.
     fn renew_home(
         &mut self,
         user: &UserLeaf,
@@ -104,7 +104,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.put_vault(vault)
     }
 
-    /// The number of the next renewal.
+    /// The number of the user's next key rotation.
     fn count_renewals(&self, who: &PrincipalId) -> Result<u32, Stop> {
         let (from, to) = (who.as_bytes(), after_prefix(who.as_bytes()));
         let known = self.tables.scan(Table::Renewals, from, &to, usize::MAX)?.len();
@@ -114,7 +114,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
     }
 
-    /// The root keys of all vaults whose lists name somebody are renewed before anything is sealed with them again.
+    /// Marks every vault that lists the user as needing a root key rotation before its next write.
     fn expose_vaults_of(&mut self, who: &PrincipalId) -> Result<(), Stop> {
         let now = self.context.time;
         for vault in vaults_listing(self.tables, who)? {

@@ -1,4 +1,4 @@
-//! Retention rules and purge requests. Only the owner of a home makes them: the user, or an admin of the group.
+//! Retention rules and purge requests. Only a home's owner (the user, or an admin of the group) may create them.
 
 use coffer_model::encoding::encode;
 use coffer_model::id::InodeId;

@@ -48,7 +48,7 @@ impl<T: Tables> Step<'_, '_, T> {
             Revocation::Reinstates(who) => {
                 let keys: Vec<MemberKey> = parse(Table::AccessRecords, &row.second_payload)?;
                 let holders = members.iter().zip(&keys).filter(|(_, key)| !key.sealed.is_empty());
-                // Only the highest role that still has the key comes back.
+                // Only a member with the highest role among those who still have the key can be reinstated.
                 let highest = holders.clone().map(|(member, _)| member.role).max();
                 if !holders
                     .into_iter()

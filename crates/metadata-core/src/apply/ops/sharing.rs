@@ -1,4 +1,4 @@
-//! Access records: a file or directory is shared, with others than before, or under a new key.
+//! Sharing ops: create or change a vault's access record, and rotate its root key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +30,10 @@ use crate::state::{
 };
 use crate::tables::{Table, Tables};
 
-/// The most groups on one list: each is looked at with each change there.
+/// The most groups on one access list. Every op in the vault reads each of them.
 const VAULT_GROUPS_MAX: usize = 64;
 
-/// What there was before a new access record.
+/// A vault's state before a new access record replaces it.
 pub(super) struct Former {
     hash: Option<LeafHash>,
     epoch: u32,
@@ -41,16 +41,15 @@ pub(super) struct Former {
     members: Vec<Member>,
     restricted: bool,
     parent: Option<InodeId>,
-    /// Whether nobody who has lost access knows the root key.
+    /// Whether the root key is unknown to every revoked user.
     is_in_force: bool,
     since: u64,
     inherits_since: u64,
-    /// The groups that were on the list.
     groups: Vec<ListedGroup>,
 }
 
 impl Former {
-    /// None: the record is the first one.
+    /// The empty state that precedes a vault's first record.
     pub(super) const fn nothing(epoch: u32) -> Self {
         Self {
             hash: None,
@@ -67,14 +66,14 @@ impl Former {
     }
 }
 
-/// The lists that a record names.
+/// The member and key lists that an access record references.
 pub(super) struct Lists {
     pub(super) members: Vec<Member>,
-    /// The groups among them.
+    /// The members that are groups.
     pub(super) groups: Vec<ListedGroup>,
-    /// The encoded list of their keys.
+    /// The encoded list of member keys.
     pub(super) keys: Vec<u8>,
-    /// When the next member loses access who gets the key.
+    /// The earliest expiry among the members who receive the key.
     pub(super) next_until: Option<LogTime>,
 }
 
@@ -110,7 +109,7 @@ impl<T: Tables> Step<'_, '_, T> {
             let mut after = Audience::default();
             after.add_list(self.tables, members.iter().map(|it| it.principal), &lists.groups)?;
             if !new.restricted {
-                // Only an existing vault can lose its restriction, so it is the first of these.
+                // Only an existing vault can lose its restriction, so `vaults[0]` is the vault itself.
                 after.add_vaults(self.tables, &place.vaults[1..])?;
             }
             preserved = Some(self.preserve_history(&place, &after)?);
@@ -121,7 +120,7 @@ impl<T: Tables> Step<'_, '_, T> {
             self.tables.put(Table::Inodes, inode.as_bytes(), encode(&state));
             self.reseal(entry, &row)?;
         }
-        // The vault itself is the nearest one from here on.
+        // Locate the inode again, since it is now its own nearest vault.
         let place = live_place(self.tables, inode, None)?;
         let wanted = parent_of(self.tables, &place, new.restricted)?;
         if new.parent.as_ref().map(|parent| (parent.vault, parent.epoch)) != wanted {
@@ -142,7 +141,7 @@ impl<T: Tables> Step<'_, '_, T> {
             || new.restricted && !former.restricted
             || is_elsewhere && !is_first;
         self.check_epoch(new, &former, must_rise)?;
-        // Not where others come in their place, again and again.
+        // Only if the list shrinks. Otherwise, repeatedly swapping members would bypass the quota.
         if loses_somebody && members.len() < former.members.len() {
             self.allowance = Allowance::Unbounded;
         }
@@ -166,7 +165,8 @@ impl<T: Tables> Step<'_, '_, T> {
         preserved.map_or(Ok(()), |usage| self.charge(&place.home, inode, usage))
     }
 
-    /// A new parent vault needs to hide no history: moves are in [`Table::Adopted`], and each list knows when a member joined.
+    /// Whether a new parent vault leaves history visible. Moves are tracked in [`Table::Adopted`], and each list
+    /// records when a member joined.
     fn keeps_visible_history(&self) -> bool {
         self.context.core_version >= CORE_VERSION_REVOKE
     }
@@ -233,7 +233,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.put_access(vault, former, &place, lists, since)
     }
 
-    /// Something gets an access list for the first time: its name holds its key no more.
+    /// Checks the entry of an item that is shared for the first time. The entry stops holding the item's key.
     fn first_key(
         &self,
         entry: &Change<EntryKey, EntryLeaf>,
@@ -253,7 +253,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(Former::nothing(row.leaf.key_generation()))
     }
 
-    /// What a vault has been so far.
+    /// Loads a vault's state before the change.
     pub(super) fn former(&self, vault: &InodeId, place: &Place) -> Result<Former, Stop> {
         if let Some(row) = home_as_registered(self.tables, vault)? {
             return Ok(Former { hash: Some(row.hash), ..Former::nothing(row.leaf.epoch) });
@@ -275,7 +275,7 @@ impl<T: Tables> Step<'_, '_, T> {
         })
     }
 
-    /// The lists that a record names. They come with the bundle, or are those that there are.
+    /// Loads and validates the lists that a record references, from the bundle or from the previous record.
     pub(super) fn lists(
         &self,
         new: &AccessLeaf,
@@ -300,7 +300,7 @@ impl<T: Tables> Step<'_, '_, T> {
         }
         let keys: Vec<MemberKey> =
             decode("list of keys", sealed).map_err(|_| invalid(Rule::SealedKeyLength))?;
-        // Somebody's time may have run out while the bundle was on its way.
+        // A member's access may have expired while the bundle was in flight.
         let is_over = |until: Option<LogTime>| {
             until.is_some_and(|it| it.plus_ms(NOT_AFTER_MS_MAX) <= self.context.time)
         };
@@ -320,7 +320,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(Lists { members, groups, keys: sealed.to_vec(), next_until })
     }
 
-    /// The groups on a list: their keys have generations.
+    /// The groups on a list, which are the members whose key has an epoch.
     fn groups_among(
         &self,
         members: &[Member],
@@ -331,7 +331,7 @@ impl<T: Tables> Step<'_, '_, T> {
             let Member { principal, role, until, .. } = *member;
             let home = group(self.tables, &principal)?.ok_or(Rejection::NotFound)?.leaf.home;
             let state = shared_vault(self.tables, &home)?.ok_or(Rejection::NotFound)?;
-            // Somebody has left it since the list was made.
+            // The group's key was rotated after the list was built, because a member left.
             if state.epoch != key.epoch {
                 return Err(Rejection::AccessChanged.into());
             }
@@ -343,7 +343,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(groups)
     }
 
-    /// What no access record of a place can change.
+    /// Checks the invariants that every access record at this location must keep.
     fn check_fixed(
         &self,
         new: &AccessLeaf,
@@ -356,7 +356,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if group.is_some() && *inode == place.home {
             check_group(new, lists)?;
         }
-        // What a group has may be kept to some of it.
+        // In a group's home, any member can be the admin, so that a folder can be limited to part of the group.
         let may_be_owner = |member: &Member| group.is_some() || Some(member.principal) == owner;
         let administers = |member: &Member| {
             may_be_owner(member) && member.role == Role::Admin && member.until.is_none()
@@ -369,8 +369,8 @@ impl<T: Tables> Step<'_, '_, T> {
         if fits { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
     }
 
-    /// Whether everybody who is new on a list exists with that identity, and may have the key. Whoever was on it stays, also with
-    /// the identity from before their keys were renewed.
+    /// Checks that each new member exists with the listed identity and may receive the key. Existing members stay
+    /// valid, even under an identity from before a key rotation.
     pub(super) fn check_people(
         &self,
         new: &AccessLeaf,
@@ -415,7 +415,8 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// Everybody reads, for good, and only where the lists above do not count: who is on those would be seen by all.
+    /// A public grant must be read-only, permanent and on a restricted vault, since inherited access lists would
+    /// otherwise become public.
     fn check_everybody(&self, new: &AccessLeaf, member: &Member) -> Result<(), Stop> {
         if self.tables.get(Table::Principals, EVERYBODY.as_bytes())?.is_some() {
             return Err(Rejection::NotFound.into());
@@ -424,7 +425,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if fits { Ok(()) } else { Err(invalid(Rule::AccessRecord)) }
     }
 
-    /// Those on a list who have renewed their keys: it may name an earlier identity.
+    /// The members who have rotated their keys, and may be listed under an earlier identity.
     fn renewed_among(&self, members: &[Member]) -> Result<Vec<PrincipalId>, Stop> {
         let mut renewed = Vec::new();
         for Member { principal, .. } in members {
@@ -447,7 +448,7 @@ impl<T: Tables> Step<'_, '_, T> {
         Ok(())
     }
 
-    /// The epoch stays, or is the next one, which keeps a former key.
+    /// Checks that the epoch is unchanged, or rises by one and carries a previous key.
     fn check_epoch(&self, new: &AccessLeaf, former: &Former, must_rise: bool) -> Result<(), Stop> {
         let is_same_key = |record: &AccessRecord| {
             let old = &record.row.leaf;
@@ -468,7 +469,7 @@ impl<T: Tables> Step<'_, '_, T> {
         if fits { Ok(()) } else { Err(invalid(Rule::NextKey)) }
     }
 
-    /// Puts a record in the place of the former one, with all that is looked up beside it.
+    /// Replaces a vault's access record, and updates its index rows.
     pub(super) fn put_access(
         &mut self,
         vault: &Change<InodeId, AccessLeaf>,
@@ -521,7 +522,7 @@ impl<T: Tables> Step<'_, '_, T> {
         self.charge(&place.home, inode, Usage { bytes, inodes: 0, rows: 0 })
     }
 
-    /// Notes by principal who is on the list. Who was there before keeps the time since when.
+    /// Rewrites the vault's rows in [`Table::Access`]. Continuing members keep their start time.
     fn list_members(
         &mut self,
         vault: &InodeId,
@@ -532,7 +533,7 @@ impl<T: Tables> Step<'_, '_, T> {
         for member in former {
             let key = access_key(&member.principal, vault);
             let row: Option<AccessRow> = load(self.tables, Table::Access, &key)?;
-            // Whose time is over gets access anew.
+            // A member whose access has expired counts as new.
             let was_over = member.until.is_some_and(|until| until <= self.context.time);
             gone.extend(row.filter(|_| !was_over).map(|row| (member.principal, row)));
             self.tables.delete(Table::Access, &key);
@@ -555,7 +556,7 @@ impl<T: Tables> Step<'_, '_, T> {
     }
 }
 
-/// What holds for the list of a group's home, which is the group itself.
+/// Checks the access list of a group's home, which defines the group's membership.
 pub(super) fn check_group(new: &AccessLeaf, lists: &Lists) -> Result<(), Stop> {
     let fits = |member: &Member| member.role >= Role::Writer && member.until.is_none();
     let is_group = lists.groups.is_empty()

@@ -1,4 +1,4 @@
-//! Random changes while a leader prunes, against a copy of the tree at every revision.
+//! Applies random ops while a leader prunes, and compares past states with a snapshot of the tree at every revision.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +30,7 @@ impl Random {
         choices[self.below(choices.len() as u64) as usize]
     }
 
-    /// One of few contents for each file, so that pages and chunks that were garbage come back. The largest take several
+    /// One of a few contents per file, so that garbage pages and chunks are referenced again. The largest take several
     /// steps to collect.
     fn chunks(&mut self, file: InodeId) -> Vec<u64> {
         let first = u64::from(u32::from_le_bytes(*file.as_bytes().first_chunk().unwrap())) << 16;
@@ -102,7 +102,7 @@ impl World {
         self.cluster.submit(&self.alice.sign(&self.cluster, &draft));
     }
 
-    /// Whatever is shown is what there was, and kept times after the last purge request show everything.
+    /// Every visible past state is accurate, and retained times after the last purge request are complete.
     fn check_past(&self, past: &BTreeMap<u64, Tree>, purged: u64) {
         let now = self.cluster.time().unix_ms();
         let kept = (now - 99_000..now)
@@ -174,7 +174,7 @@ fn every_kept_time_reads_back_exactly_and_the_rest_is_freed() {
     assert!(pruned > 20, "the rule removed only {pruned} versions");
 }
 
-/// Every step of a collection is followed by a commit that names garbage again.
+/// After each step of a collection, commits a version that references the garbage again.
 #[test]
 fn a_commit_during_a_collection_keeps_what_it_names() {
     let content = |variant: u64| (0..400).map(|slot| 1000 + slot * 2 + variant).collect::<Vec<_>>();

@@ -1,4 +1,5 @@
-//! A document's history does not depend on how it is saved. Core version 10 treats earlier files at its name as trash.
+//! A document's history does not depend on how an editor saves it. Core version 10 treats earlier files under its name
+//! as trash.
 
 use coffer_metadata_core::query::Want;
 use coffer_metadata_core::retention::{has_gap, needs_scan};
@@ -15,11 +16,11 @@ enum Editor {
     Renames,
     /// Renames the old file to a backup name and deletes it after saving, as vim does.
     DeletesBackup,
-    /// The same, but the backup stays until the next save renames the file over it, as Emacs does.
+    /// Renames the old file to a backup name, where it stays until the next save replaces it, as Emacs does.
     KeepsBackup,
 }
 
-/// Those whose earlier files are versions of the file itself, not of its backup.
+/// The editors whose earlier files become versions of the file itself, not of its backup.
 const EDITORS: [Editor; 2] = [Editor::Renames, Editor::DeletesBackup];
 
 impl World {

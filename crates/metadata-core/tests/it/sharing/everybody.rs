@@ -1,10 +1,10 @@
-//! What is there for everybody in the cluster, and how often it was fetched.
+//! Public shares and download counts.
 
 use coffer_model::access::EVERYBODY;
 
 use super::*;
 
-/// A public directory of Alice's with a file in it, which has two versions, in a cluster of this version of the state machine.
+/// A directory of Alice's, ready to publish, that holds a file with two versions.
 fn published(version: u32) -> (World, InodeId, InodeId) {
     let mut world = World::of_version(version);
     let (public, file) = (inode("public"), inode("file"));
@@ -20,7 +20,7 @@ fn published(version: u32) -> (World, InodeId, InodeId) {
     (world, public, file)
 }
 
-/// Puts everybody on the list of a directory, as `change` would have it.
+/// Adds a public grant to a directory's list, applying `change` to the record first.
 fn open(
     world: &mut World,
     inode: InodeId,
@@ -39,8 +39,7 @@ fn open(
     world.submit(ALICE, &draft, &[inode])
 }
 
-/// Goal: whoever is logged in reads what is published as it is now, and nothing that was there before; nobody else's list is
-/// touched. Method: Carol, with whom Alice has never shared anything.
+/// Any logged-in user, here Carol, can read a published file's current version but not its history.
 #[test]
 fn everybody_reads_the_present_of_what_is_published() {
     let (mut world, public, file) = published(7);
@@ -58,13 +57,13 @@ fn everybody_reads_the_present_of_what_is_published() {
     assert_eq!(shared.iter().map(|it| it.vault.vault).collect::<Vec<_>>(), [public]);
     let keys = shared[0].vault.keys_of(tables, world.who(CAROL)).unwrap();
     assert_eq!((keys.sealed.len(), keys.group), (112, Some((EVERYBODY, 0))));
-    // Nobody writes for that.
+    // A public grant does not allow writing.
     let mut draft = Draft::new();
     world.write(&mut draft, file);
     assert_eq!(world.submit(CAROL, &draft, &[file]), Err(Rejection::Denied));
 }
 
-/// Goal: a mistake, or another program, opens nothing to all by accident. Method: one thing wrong at a time.
+/// A malformed public grant must not publish anything. Each case has one fault.
 #[test]
 fn everybody_is_on_a_list_only_as_a_reader_of_a_restricted_place() {
     let (mut world, public, _) = published(7);
@@ -78,7 +77,7 @@ fn everybody_is_on_a_list_only_as_a_reader_of_a_restricted_place() {
         refused
     );
     assert_eq!(open(&mut world, public, Member::everybody(), |it| it.restricted = false), refused);
-    // With another identity it is a user who does not exist.
+    // With another identity, the entry denotes a user who does not exist.
     let user = Member { identity: PublicKey::from_bytes([1; 32]), ..Member::everybody() };
     assert_eq!(open(&mut world, public, user, |_| ()), Err(Rejection::NotFound));
 }
@@ -89,7 +88,7 @@ fn members_of_the_version_before_know_nobody_of_that_id() {
     assert_eq!(open(&mut world, public, Member::everybody(), |_| ()), Err(Rejection::NotFound));
 }
 
-/// Goal: each user counts once, and only for something that is published. An outsider has no session, so none counts.
+/// Only logged-in users' downloads of published items are counted.
 #[test]
 fn a_download_counts_once_for_each_user() {
     let (mut world, public, file) = published(7);
@@ -104,7 +103,7 @@ fn a_download_counts_once_for_each_user() {
         count(&mut world, who, file).unwrap();
     }
     assert_eq!(count(&mut world, ALICE, file), Err(Rejection::Denied), "it is her own");
-    assert_eq!(count(&mut world, BOB, public), Err(Rejection::Denied), "it is no item");
+    assert_eq!(count(&mut world, BOB, public), Err(Rejection::Denied), "the directory itself is not counted");
     assert_eq!(count(&mut world, BOB, inode("nothing")), Err(Rejection::NotFound));
     assert_eq!(query::downloads(&world.cluster.tables, &file).unwrap(), 2);
 }

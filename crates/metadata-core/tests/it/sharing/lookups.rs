@@ -15,7 +15,7 @@ fn nested() -> (World, [InodeId; 4]) {
     (world, [outer, middle, inner, file])
 }
 
-/// The answer, or none if the query is denied.
+/// The result, or `None` if the query is denied.
 fn allowed<T>(answer: Result<T, QueryError>) -> Option<T> {
     (!matches!(answer, Err(QueryError::Denied))).then(|| answer.unwrap())
 }

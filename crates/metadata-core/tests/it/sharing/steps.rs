@@ -1,4 +1,4 @@
-//! Whole steps for scenarios. Alice acts unless another person is named, and keys are rotated as needed.
+//! High-level scenario helpers. Alice acts unless another user is given, and keys are rotated as needed.
 
 use coffer_model::log::SystemOp;
 
