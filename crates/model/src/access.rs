@@ -1,5 +1,5 @@
-//! Access records: who may open a vault that is shared, and what it takes to open it. The record is signed with the hashes
-//! of two lists that travel beside it: the members, and the root key sealed to each of them.
+//! Access records of shared vaults. The signed record holds the hashes of two detached lists: the members, and the root
+//! key encrypted to each member.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -9,35 +9,35 @@ use crate::object::Role;
 use crate::signing::PublicKey;
 use crate::time::LogTime;
 
-/// The longest list of sealed keys, encoded.
+/// Maximum encoded size of the list of member keys.
 pub const MEMBER_KEYS_BYTES_MAX: usize = 128 << 10;
-/// The longest sealed path in an access record.
+/// Maximum size of the encrypted path in an access record.
 pub const SEALED_PATH_BYTES_MAX: usize = 4096;
 
-/// The access record of a vault that is shared.
+/// The access record of a shared vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AccessLeaf {
-    /// Whose quota pays for what is below.
+    /// The home whose quota is charged.
     pub home: InodeId,
-    /// Whom the home belongs to.
+    /// The owner of that home.
     pub owner: PrincipalId,
     /// The generation of the root key.
     pub epoch: u32,
-    /// What the root key must hash to, so that no member can be given another.
+    /// Commitment to the root key, which prevents key substitution.
     pub key_commitment: Hash,
-    /// What the keys of vaults below are sealed to (X25519); its secret half follows from the root key.
+    /// The X25519 key to which the keys of nested vaults are encrypted. Its secret is derived from the root key.
     pub public_key: [u8; 32],
     /// Payload hash of the list of [`Member`]s.
     pub members: Hash,
     /// Payload hash of the list of [`MemberKey`]s, one for each member.
     pub keys: Hash,
-    /// Opens the root key for whoever has that of the next vault above.
+    /// The root key, encrypted for holders of the parent vault's key.
     pub parent: Option<ParentKey>,
-    /// Whether only this list counts here, and not those of the vaults above.
+    /// Whether access is not inherited from parent vaults.
     pub restricted: bool,
-    /// An earlier root key, sealed under this one.
+    /// An earlier root key, encrypted with this one.
     pub former_key: Option<FormerKey>,
-    /// Where the vault is, sealed, for members who cannot read the directories above it.
+    /// The vault's encrypted path, for members who cannot read its parent directories.
     pub path: Vec<u8>,
     /// Whether members in gateway custody may be added.
     pub gateway_custody: bool,
@@ -61,28 +61,26 @@ impl AccessLeaf {
     }
 }
 
-/// The root key of a vault, sealed to the public key of the next vault above.
+/// A vault's root key, encrypted to the parent vault's public key.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ParentKey {
-    /// The vault above.
+    /// The parent vault.
     pub vault: InodeId,
     /// The generation of its root key.
     pub epoch: u32,
-    /// The sealed key.
     pub sealed: Vec<u8>,
 }
 
-/// An earlier key of an object, sealed under a later one.
+/// An earlier key of an object, encrypted with a later one.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct FormerKey {
-    /// Which key it is.
+    /// The generation of the earlier key.
     pub generation: u32,
-    /// The sealed key.
     pub sealed: Vec<u8>,
 }
 
-/// Whoever is logged in, as somebody on an access list. Only together with an identity of zeros: a user could have chosen this
-/// id.
+/// The principal that represents all logged-in users. It is valid only with an all-zero identity, because a user could
+/// have chosen this ID.
 pub const EVERYBODY: PrincipalId = PrincipalId::from_bytes([0xff; 16]);
 
 impl Member {
@@ -101,37 +99,36 @@ impl Member {
         self.role == Role::Admin && self.until.is_none()
     }
 
-    /// Everybody in the cluster, as a reader.
+    /// The entry that grants all users read access.
     pub const fn everybody() -> Self {
         let identity = PublicKey::from_bytes([0; 32]);
         Self { principal: EVERYBODY, identity, role: Role::Reader, until: None }
     }
 
-    /// Whether this is everybody, and no user.
+    /// Whether this is the entry for all users.
     pub fn is_everybody(&self) -> bool {
         (self.principal, self.identity) == (EVERYBODY, Self::everybody().identity)
     }
 }
 
-/// Somebody on an access list.
+/// An entry of an access list.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Member {
-    /// Who: a user or a group.
+    /// A user or a group.
     pub principal: PrincipalId,
-    /// The key that signs for them, so that no server can put in another; of a group, the hash of its leaf.
+    /// The user's identity key, or the hash of the group's leaf. Prevents a server from substituting another principal.
     pub identity: PublicKey,
-    /// What they may do.
     pub role: Role,
-    /// Until when.
+    /// When access expires.
     pub until: Option<LogTime>,
 }
 
-/// The root key, sealed to one member.
+/// The root key, encrypted to one member.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct MemberKey {
-    /// The generation of the group's key that it is sealed to; 0 for a user.
+    /// The generation of the recipient group's key; 0 for a user.
     pub epoch: u32,
-    /// The sealed key; empty where the member's time is over.
+    /// The encrypted key; empty if the member's access has expired.
     pub sealed: Vec<u8>,
 }
 

@@ -11,7 +11,8 @@ use crate::merkle::{TreeHash, verify_consistency};
 use crate::session::CertificateHash;
 use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 
-/// Members of one answer format give the same bytes for the same request and state. Raise it whenever those bytes change.
+/// Members with the same answer format return identical bytes for the same request and state. Raise it whenever those
+/// bytes change.
 pub const ANSWER_FORMAT: u32 = 1;
 
 /// A state of the log.
@@ -38,7 +39,7 @@ impl LogHead {
     }
 }
 
-/// What a request asks for.
+/// The RPC that a request calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Method {
     /// `DirectoryService.Read`
@@ -66,16 +67,15 @@ impl Method {
     }
 }
 
-/// What an answer is bound to.
+/// The request that a signed answer is bound to.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Request {
-    /// Random, so that no earlier answer fits.
+    /// Random, to prevent replay of an earlier answer.
     pub nonce: [u8; 16],
     /// The session that must authenticate the call.
     pub session: Option<CertificateHash>,
     /// The log size from which the caller wants a consistency proof; 0 for none.
     pub since: u64,
-    /// What is asked for.
     pub method: Method,
     /// [`message_hash`] of the method's request message.
     pub message: Hash,
@@ -98,7 +98,7 @@ pub fn answer_hash(is_refusal: bool, answer: &[u8]) -> Hash {
     Hash::of(if is_refusal { "coffer/v1/refusal" } else { "coffer/v1/answer" }, answer)
 }
 
-/// A final rejection of a request. Its text is for people, and travels unsigned.
+/// A final rejection of a request. Its human-readable message is sent unsigned.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Refusal {
     /// The gRPC status code.
@@ -142,7 +142,7 @@ pub struct Statement {
     pub request: Hash,
     /// [`answer_hash`]
     pub answer: Hash,
-    /// Where a submission is in the log.
+    /// The log entry, if the request was a submission.
     pub logged: Option<Logged>,
 }
 
@@ -157,7 +157,6 @@ impl Statement {
 /// A statement with its member's signature.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedStatement {
-    /// The statement.
     pub statement: Statement,
     /// The signature over its encoding.
     pub signature: Signature,

@@ -1,5 +1,4 @@
-//! The cluster's audit log, as far as others check it: the question that an administrator signs to see all of it, and the chain
-//! of hashes by which changed lines show.
+//! Verifiable parts of the audit log: queries signed by administrators, and the hash chain that detects modified lines.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -8,48 +7,48 @@ use crate::hash::Hash;
 use crate::id::{ClusterId, InodeId};
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 
-/// For how long a signed question may count.
+/// Maximum validity of a signed query.
 pub const EVENT_QUERY_MS_MAX: u64 = 2 * 60 * 1000;
-/// The domain of the hashes of seals.
+/// The hash domain of audit seals.
 const SEAL: &str = "coffer/v1/audit-seal";
 
-/// Which lines are asked for: what an administrator signs of a `ListEventsRequest`.
+/// The signed fields of a `ListEventsRequest`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub struct EventQuery {
-    /// The member that is asked.
+    /// The member to query.
     pub member: String,
-    /// From this time on, ms since the Unix epoch.
+    /// Inclusive start, in ms since the Unix epoch.
     pub since_ms: u64,
-    /// Until before this time; 0: no end.
+    /// Exclusive end; 0 for none.
     pub until_ms: u64,
-    /// The name of a user; empty: of all.
+    /// User name filter; empty for all.
     pub user: String,
-    /// Files and directories; none: all.
+    /// Inode filter; empty for all.
     pub inodes: Vec<InodeId>,
-    /// A trace; empty: all.
+    /// Trace filter; empty for all.
     pub trace_id: String,
-    /// Actions; none: all.
+    /// Action filter; empty for all.
     pub actions: Vec<String>,
-    /// Only what was refused.
+    /// Return only rejected calls.
     pub refused: bool,
-    /// The number of the series; 0: both.
+    /// The series number; 0 for both.
     pub series: u32,
-    /// Where to go on.
+    /// Pagination cursor.
     pub page_token: String,
-    /// How many lines at most.
+    /// Maximum number of lines.
     pub page_size: u32,
-    /// Until when the signature counts, ms since the Unix epoch.
+    /// Expiry of the signature, in ms since the Unix epoch.
     pub signed_until_ms: u64,
 }
 
 impl EventQuery {
-    /// Signs the question as an administrator.
+    /// Signs the query as an administrator.
     pub fn sign(&self, cluster: &ClusterId, administrator: &dyn Signer) -> (PublicKey, Signature) {
         let bytes = encode(self);
         (administrator.public_key(), administrator.sign(Domain::EventQuery, cluster, &bytes))
     }
 
-    /// Whether this key has signed the question, and the signature counts at this time.
+    /// Whether `key` signed the query and the signature is valid at `now_ms`.
     pub fn is_signed_by(
         &self,
         cluster: &ClusterId,
@@ -62,10 +61,9 @@ impl EventQuery {
     }
 }
 
-/// What an administrator signs of a request about findings or decoys.
+/// The signed fields of an administrator's request about findings or decoys.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AlertRequest {
-    /// The request.
     pub action: AlertAction,
     /// Expiry of the signature, in ms since the Unix epoch.
     pub signed_until_ms: u64,
@@ -115,7 +113,7 @@ const fn is_in_time(signed_until_ms: u64, now_ms: u64) -> bool {
     now_ms < signed_until_ms && signed_until_ms <= now_ms.saturating_add(EVENT_QUERY_MS_MAX)
 }
 
-/// The hash over all lines of a series since its last seal, and over that seal's hash.
+/// The running hash over a series' previous seal and all lines since.
 #[derive(Clone, Debug)]
 pub struct SealChain {
     former: Hash,
@@ -124,30 +122,30 @@ pub struct SealChain {
 }
 
 impl SealChain {
-    /// After the seal with this hash; a series begins with zeroes.
+    /// Starts after the seal with this hash, which is all zeros at the start of a series.
     pub fn after(former: Hash) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key(SEAL);
         hasher.update(former.as_bytes());
         Self { former, hasher, lines: 0 }
     }
 
-    /// Adds a line, without its end.
+    /// Adds a line, given without its newline.
     pub fn add(&mut self, line: &[u8]) {
         self.hasher.update(line).update(b"\n");
         self.lines += 1;
     }
 
-    /// The hash that the seal before has.
+    /// The hash of the previous seal.
     pub const fn former(&self) -> Hash {
         self.former
     }
 
-    /// How many lines there are since.
+    /// The number of lines since the previous seal.
     pub const fn lines(&self) -> u64 {
         self.lines
     }
 
-    /// The hash that the next seal has.
+    /// The hash for the next seal.
     pub fn hash(&self) -> Hash {
         Hash::from_bytes(*self.hasher.finalize().as_bytes())
     }

@@ -1,5 +1,5 @@
-//! Who may do what. Servers ask [`access`] before they apply an op or answer a question; clients look up the role that the
-//! op of an answer needed ([`required_role`]) and ask the same; reports show all that it gives.
+//! Authorisation. Servers call [`access`] before applying an op or answering a query. Clients call it to verify that an
+//! op's author had the [`required_role`], and access reports list its grants.
 
 use crate::access::Member;
 use crate::id::{InodeId, PrincipalId};
@@ -7,8 +7,7 @@ use crate::object::{Role, VaultLeaf};
 use crate::op::Op;
 use crate::time::LogTime;
 
-/// The role an op needs in the vault of every object it touches; none where the op is about the
-/// principal's own record and no vault decides.
+/// The role that an op needs in the vault of every object it touches. `None` for ops on the principal's own records.
 pub fn required_role(op: &Op) -> Option<Role> {
     match op {
         Op::Register { .. }
@@ -38,14 +37,12 @@ pub fn required_role(op: &Op) -> Option<Role> {
     }
 }
 
-/// Somebody on an access list, as far as it matters for what they may do.
+/// The fields of an access list entry that decide authorisation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Listed {
-    /// Who.
     pub principal: PrincipalId,
-    /// What they may do.
     pub role: Role,
-    /// Until when.
+    /// When access expires.
     pub until: Option<LogTime>,
 }
 
@@ -56,27 +53,25 @@ impl From<&Member> for Listed {
 }
 
 impl Listed {
-    /// The same place on a list, for somebody who is in the group that stands there. Only its administrators administer what is
-    /// shared with it.
+    /// The entry that a group member derives from the group's entry. Only the group's admins can inherit the admin
+    /// role.
     pub fn through_group(self, who: PrincipalId, role_in_group: Role) -> Self {
         let most = if role_in_group == Role::Admin { Role::Admin } else { Role::Writer };
         Self { principal: who, role: self.role.min(most), until: self.until }
     }
 }
 
-/// The access list of one vault. It may leave out people whom nobody asks about.
+/// The access list of one vault. It may omit principals that are irrelevant to the query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AccessList {
-    /// The vault.
     pub vault: InodeId,
-    /// Who is on it.
     pub listed: Vec<Listed>,
-    /// Whether the lists of the vaults above do not count here.
+    /// Whether access is not inherited from parent vaults.
     pub restricted: bool,
 }
 
 impl AccessList {
-    /// The list of a home that nobody has shared as a whole.
+    /// The access list of a home that is not itself shared.
     pub fn of_home(vault: InodeId, leaf: &VaultLeaf) -> Self {
         let listed = |member: &crate::object::VaultMember| Listed {
             principal: member.principal,
@@ -87,17 +82,15 @@ impl AccessList {
     }
 }
 
-/// A role, and the vault whose list gives it.
+/// A role, and the vault whose access list grants it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// The vault.
     pub vault: InodeId,
-    /// The role.
     pub role: Role,
 }
 
-/// All that gives `who` a role at a place. The lists are those of the vault it lies in and of the vaults above, the
-/// nearest first. The highest role counts ([`highest_role`]).
+/// All grants that `principal` has on an object. `lists` are those of its vault and the enclosing vaults, nearest
+/// first. The effective role is the [`highest_role`].
 pub fn access(who: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec<Grant> {
     let mut grants = Vec::new();
     for list in lists {
@@ -111,7 +104,7 @@ pub fn access(who: PrincipalId, lists: &[AccessList], now: LogTime) -> Vec<Grant
     grants
 }
 
-/// What somebody with these grants may do.
+/// The effective role under these grants.
 pub fn highest_role(grants: &[Grant]) -> Option<Role> {
     grants.iter().map(|grant| grant.role).max()
 }

@@ -12,7 +12,7 @@ use crate::time::LogTime;
 /// The state of the metadata after one Raft entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct BackupPoint {
-    /// The term of that entry, and the member that led in it.
+    /// The term of that entry, and the ID of its leader.
     pub leader: (u64, u64),
     /// The index of that entry.
     pub index: u64,
@@ -22,7 +22,7 @@ pub struct BackupPoint {
     pub root: TreeHash,
     /// Log time.
     pub time: LogTime,
-    /// The last feed position given.
+    /// The last feed position assigned.
     pub feed: u64,
     /// The active core version.
     pub core_version: u32,
@@ -50,7 +50,7 @@ impl BackupGrant {
         Self { member, expires_ms, signature }
     }
 
-    /// Whether a current member has given it to `process`, and it has not expired.
+    /// Whether a current member issued it to `process` and it has not expired.
     pub fn admits(
         &self,
         cluster: &ClusterId,

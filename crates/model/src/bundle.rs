@@ -1,5 +1,5 @@
-//! Bundles: up to 256 ops under one signature. The signature covers a header, the header names the
-//! Merkle root over the ops, so one op of a bundle is proven with a short path.
+//! Bundles: up to 256 ops under one signature. The signed header holds the Merkle root of the ops, so a short path
+//! proves any one of them.
 //!
 //! ```text
 //! SignedBundle = header bytes | signature 64 | ops: list of op bytes
@@ -18,15 +18,14 @@ use crate::session::CertificateHash;
 use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer, Verified};
 use crate::time::LogTime;
 
-/// The most ops in a bundle.
 pub const BUNDLE_OPS_MAX: usize = 256;
-/// The largest submission (bundle and payloads together).
+/// Maximum size of a bundle and its payloads together.
 pub const SUBMISSION_BYTES_MAX: usize = 4 << 20;
-/// How far ahead of log time a bundle's not-after may lie: 120 seconds.
+/// How far a bundle's `not_after` may be ahead of log time.
 pub const NOT_AFTER_MS_MAX: u64 = 120 * 1000;
-/// The most vault records a bundle names.
+/// Maximum number of vault records that a bundle depends on.
 pub const VAULTS_RELIED_MAX: usize = 8;
-/// The largest detached payload.
+/// Maximum size of a detached payload.
 pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 
 /// Whose key signs a bundle.
@@ -34,50 +33,49 @@ pub const PAYLOAD_BYTES_MAX: usize = 64 << 10;
 pub enum Author {
     /// A session's key; the session must be open.
     Session(CertificateHash),
-    /// The user's identity, for what concerns the user's own keys and sessions.
+    /// The user's identity key, for ops on the user's own keys and sessions.
     Identity,
 }
 
-/// What is signed.
+/// The signed part of a bundle.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Header {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The suite.
+    /// The cipher suite.
     pub suite: u16,
-    /// Who.
+    /// The author.
     pub principal: PrincipalId,
-    /// With which of their keys.
+    /// Which of the author's keys signed.
     pub author: Author,
-    /// That key.
+    /// The public key that verifies the signature.
     pub key: PublicKey,
     /// The vault records the author relied on, at most [`VAULTS_RELIED_MAX`].
     pub vaults: Vec<LeafHash>,
-    /// Names the request; a repeat gets the first answer.
+    /// Idempotency key: a retry returns the original result.
     pub request: RequestId,
-    /// Refused once log time has passed it, or while it is more than [`NOT_AFTER_MS_MAX`] ahead.
+    /// Expiry. The bundle is rejected after this log time, or while it is more than [`NOT_AFTER_MS_MAX`] ahead.
     pub not_after: LogTime,
-    /// How many ops there are.
+    /// The number of ops.
     pub ops: u16,
     /// The Merkle root over the op bytes.
     pub ops_root: TreeHash,
 }
 
-/// A bundle as it travels and is kept.
+/// A bundle as transmitted and stored.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedBundle {
     /// The encoding of a [`Header`].
     pub header: Vec<u8>,
-    /// Over those bytes.
+    /// The signature over `header`.
     pub signature: Signature,
     /// The encodings of the ops.
     pub ops: Vec<Vec<u8>>,
 }
 
-/// What travels beside a bundle: its leaves name the hashes, purge can drop the bytes.
+/// A bundle's detached payloads. Leaves refer to them by hash, so a purge can drop the bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub struct Payloads {
-    /// Sealed names, attributes, versions, keyrings, login records; found by their hash.
+    /// Encrypted names, attributes, versions, keyrings and login records, looked up by hash.
     pub blobs: Vec<Vec<u8>>,
     /// The changed slots of the ops that have any, ascending by op.
     pub slots: Vec<OpSlots>,
@@ -86,7 +84,7 @@ pub struct Payloads {
 /// The changed slots of one op.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct OpSlots {
-    /// Which op of the bundle.
+    /// Index of the op in the bundle.
     pub op: u16,
     /// Strictly ascending, at most [`crate::manifest::CHANGES_MAX`].
     pub changes: Vec<(u64, Slot)>,
@@ -95,24 +93,20 @@ pub struct OpSlots {
 /// A bundle with its payloads: what a client submits and Raft replicates.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Submission {
-    /// The bundle.
     pub bundle: SignedBundle,
-    /// What travels beside it.
     pub payloads: Payloads,
 }
 
 /// A decoded bundle.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Bundle {
-    /// The decoded header.
     pub header: Header,
-    /// The decoded ops.
     pub ops: Vec<Op>,
-    /// The exact bytes.
+    /// The exact signed bytes.
     pub signed: SignedBundle,
 }
 
-/// Why a whole bundle was refused, before any of its ops.
+/// Why a bundle was rejected before any of its ops was applied.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum BundleRejection {
     #[error("malformed bundle: {0}")]
@@ -141,11 +135,11 @@ impl From<BadSignature> for BundleRejection {
     }
 }
 
-/// What became of each op of a bundle, in order.
+/// The result of each op of a bundle, in order.
 pub type Outcomes = Vec<Result<crate::op::Outcome, Rejection>>;
 
 impl Header {
-    /// Makes and signs a bundle of `ops`; fills in their number and root.
+    /// Fills in the number and Merkle root of `ops`, and signs the bundle.
     pub fn sign(mut self, ops: &[Op], author: &impl Signer) -> SignedBundle {
         let ops: Vec<Vec<u8>> = ops.iter().map(encode).collect();
         let leaves: Vec<TreeHash> = ops.iter().map(|op| leaf_hash(op)).collect();
@@ -181,31 +175,30 @@ impl SignedBundle {
     }
 }
 
-/// One op of an applied bundle, with what proves that its author signed it.
+/// One op of an applied bundle, with proof that its author signed it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct OpProof {
     /// The bundle's header bytes.
     pub header: Vec<u8>,
     /// The bundle's signature.
     pub signature: Signature,
-    /// Which op of the bundle.
+    /// Index of the op in the bundle.
     pub index: u16,
     /// The op bytes.
     pub op: Vec<u8>,
-    /// The path from the op to the header's root.
+    /// The Merkle path from the op to the header's root.
     pub path: Vec<TreeHash>,
 }
 
-/// An op that a principal certainly signed. Whether they were allowed to is another question.
+/// An op with a verified signature. Authorisation is checked separately.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ProvenOp {
     /// The header it was signed under.
     pub header: Header,
-    /// The op.
     pub op: Op,
 }
 
-/// A proof that does not hold.
+/// Why an op proof failed to verify.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofFailure {
     #[error(transparent)]
@@ -219,8 +212,8 @@ pub enum ProofFailure {
 }
 
 impl OpProof {
-    /// Checks signature and path, and only then reads the op. The signature check may be skipped where
-    /// `known` says that this very header and signature were checked before (many ops share one bundle).
+    /// Verifies the signature and Merkle path, then decodes the op. Skips the signature check if `known` reports that
+    /// this header and signature were already verified, since many ops share a bundle.
     pub fn verify(
         &self,
         cluster: &ClusterId,
@@ -245,7 +238,7 @@ impl OpProof {
 }
 
 impl ProvenOp {
-    /// The leaf this op gave to `object`, with its hash.
+    /// The leaf that this op set for `object`, with its hash.
     pub fn leaf(&self, object: &Object) -> Result<AnyObjectLeaf, ProofFailure> {
         let change = self
             .op
@@ -274,8 +267,7 @@ mod tests {
     use crate::signing::{PublicKey, signed_bytes};
     use crate::time::LogTime;
 
-    /// Goal: a change of a later release is told from a forged one. Method: an op of a kind that does not exist yet, signed
-    /// well, and the same with one bit changed.
+    /// A validly signed op of an unknown kind is reported as newer; with one byte changed, as forged.
     #[test]
     fn an_op_of_a_newer_version_is_no_forgery() {
         let (cluster, key) = (ClusterId::from_bytes([1; 32]), SigningKey::from_bytes(&[2; 32]));

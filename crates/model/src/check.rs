@@ -18,20 +18,18 @@ const STALE_MARGIN_MS: u64 = 2000;
 /// The message of a `Check` request. Its answer is one [`Verdict`] per claim.
 #[derive(Clone, PartialEq, Eq, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub struct Check {
-    /// What is to be checked.
     pub claims: Vec<Claim>,
 }
 
 /// One part of a signed statement.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Claim {
-    /// The statement.
     pub signed: SignedStatement,
-    /// The part.
+    /// The part of the statement to check.
     pub subject: Subject,
 }
 
-/// What is checked of a statement.
+/// The part of a statement that a claim covers.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Subject {
     /// Its log head.
@@ -42,7 +40,7 @@ pub enum Subject {
     Read {
         /// The request that was answered.
         request: Request,
-        /// Its message.
+        /// The encoded request message.
         message: Vec<u8>,
     },
 }
@@ -57,10 +55,10 @@ impl Claim {
     }
 }
 
-/// What a member has at the log size of a claim.
+/// A member's own state at the log size of a claim.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Verdict {
-    /// It cannot tell, for example because it is behind.
+    /// The member cannot verify the claim, for example because it is behind.
     Unknown,
     /// The log is shorter, although the member has everything that was committed before the check.
     Absent,
@@ -111,7 +109,7 @@ impl Contradiction {
         }
     }
 
-    /// What the contradicting member says, for people.
+    /// A human-readable description.
     pub const fn text(self) -> &'static str {
         match self {
             Self::Fork => "the log has different entries up to that revision",
@@ -126,7 +124,7 @@ impl Contradiction {
 /// What a verdict means for a claim.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Opinion {
-    /// An independent member has the same.
+    /// An independent member agrees.
     Confirms,
     /// The verdict proves nothing.
     Abstains,

@@ -15,9 +15,7 @@ const ED25519: u8 = 1;
 /// A log head of one cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Checkpoint {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The head.
     pub head: LogHead,
 }
 

@@ -1,4 +1,4 @@
-//! Sealed chunks. The id is the hash of the bytes, so anyone can check a chunk without a key.
+//! Encrypted chunks. The ID is the hash of the ciphertext, so anyone can verify a chunk without a key.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -25,25 +25,24 @@ impl ChunkClass {
     }
 }
 
-/// The largest sealed chunk: 1 MiB of plaintext is 64 full frames of 16 KiB and an empty one, each
-/// with a 16-byte tag, behind 24 bytes of salt and 32 of commitment.
+/// Maximum size of an encrypted chunk: 24 bytes of salt, 32 of commitment, and 64 full frames of 16 KiB plus an empty
+/// one, each with a 16-byte tag.
 pub const SEALED_BYTES_MAX: usize = 56 + 64 * (16_384 + 16) + 16;
 
-/// Bytes that are not the chunk they were asked for.
+/// Why bytes are not a valid chunk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChunkError {
     #[error("chunk {expected} does not match its id: the bytes are those of {found}")]
     Mismatch {
-        /// The id that was asked for.
         expected: ChunkId,
-        /// The id of the bytes that came.
+        /// The hash of the bytes received.
         found: ChunkId,
     },
     #[error("a sealed chunk has at most {SEALED_BYTES_MAX} bytes, this one {0}")]
     TooLarge(usize),
 }
 
-/// Sealed bytes together with their id. The only ways to one are to hash the bytes or to check them.
+/// Ciphertext with its chunk ID. Every constructor hashes the bytes, so the two always match.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealedChunk<B> {
     id: ChunkId,
@@ -51,7 +50,7 @@ pub struct SealedChunk<B> {
 }
 
 impl<B: AsRef<[u8]>> SealedChunk<B> {
-    /// Hashes `bytes` to find their id.
+    /// Computes the ID of `bytes`.
     pub fn hash(bytes: B) -> Result<Self, ChunkError> {
         let length = bytes.as_ref().len();
         if length > SEALED_BYTES_MAX {
@@ -61,7 +60,7 @@ impl<B: AsRef<[u8]>> SealedChunk<B> {
         Ok(Self { id, bytes })
     }
 
-    /// Takes `bytes` as chunk `id` if they are that chunk.
+    /// Verifies that `bytes` hash to `id`.
     pub fn check(id: ChunkId, bytes: B) -> Result<Self, ChunkError> {
         let chunk = Self::hash(bytes)?;
         if chunk.id != id {
@@ -70,23 +69,20 @@ impl<B: AsRef<[u8]>> SealedChunk<B> {
         Ok(chunk)
     }
 
-    /// The id.
     pub fn id(&self) -> ChunkId {
         self.id
     }
 
-    /// The sealed bytes.
     pub fn bytes(&self) -> &B {
         &self.bytes
     }
 
-    /// Takes the sealed bytes out.
     pub fn into_bytes(self) -> B {
         self.bytes
     }
 }
 
-/// How a chunk is spread over nodes. Only whole replicas exist so far.
+/// A chunk's redundancy scheme. Only replication is implemented.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, BorshSerialize, BorshDeserialize,
 )]
@@ -97,17 +93,16 @@ pub enum Redundancy {
     Replicas = 0,
 }
 
-/// What a storage node keeps under one key: one shard of one chunk under one scheme. A replica is
-/// shard 0 of scheme 0, and nothing but the scheme says that it is the whole chunk.
+/// A storage node's key for one shard of a chunk under one scheme. A replica is shard 0 of scheme 0; only the scheme
+/// implies that it is the whole chunk.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Hash, BorshSerialize, BorshDeserialize,
 )]
 pub struct ShardKey {
     /// The chunk the shard belongs to.
     pub chunk: ChunkId,
-    /// The scheme.
     pub scheme: Redundancy,
-    /// Which shard of the scheme.
+    /// The shard's index within the scheme.
     pub shard: u8,
 }
 

@@ -1,6 +1,6 @@
-//! The descriptor: the one administrator-signed record of the cluster. Clients pin it at first
-//! contact; the next one is signed by the administrators of the one before, or replaces a lost volume
-//! by the policy they have signed. The cluster's id is the hash of the first.
+//! The cluster descriptor: the signed list of servers and administrators. Clients pin it at first contact. Each
+//! successor is signed by its predecessor's administrators, or replaces a lost volume under their signed policy. The
+//! cluster ID is the hash of the first descriptor.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,6 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 /// A metadata member.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Member {
-    /// Its id.
     pub id: MemberId,
     /// Its signing key.
     pub key: PublicKey,
@@ -27,88 +26,83 @@ pub struct Member {
 /// A storage node.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct StorageNode {
-    /// Its id.
     pub id: NodeId,
     /// Its signing key.
     pub key: PublicKey,
-    /// The failure domain it is in; empty when zones do not matter.
+    /// Its failure domain; empty if zones are not used.
     pub zone: String,
-    /// The share of data it gets, relative to the others.
+    /// Its relative share of the data.
     pub weight: u32,
 }
 
 /// When a lost volume may be replaced without an administrator. `None` in the descriptor means never.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ReplacementPolicy {
-    /// How long the old one must have been silent.
+    /// How long the lost server must have been unreachable.
     pub silent_ms_min: u64,
-    /// Hash of the join token, the key a newcomer's request is signed with (see [`join_token_hash`]).
+    /// Hash of the join token's public key, which signs the new server's request (see [`join_token_hash`]).
     pub join_token: Hash,
 }
 
-/// The hash by which a policy names a join token's public key.
+/// The hash that identifies a join token in a policy.
 pub fn join_token_hash(key: &PublicKey) -> Hash {
     Hash::of("coffer/v1/join-token", key.as_bytes())
 }
 
-/// Whose place a volume has lost, and who has it now.
+/// A lost server and its replacement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Replaced {
     /// A metadata member.
     Member {
-        /// Who had the place.
         lost: MemberId,
-        /// Who has it.
         new: MemberId,
     },
     /// A storage node.
     Node {
-        /// Who had the place.
         lost: NodeId,
-        /// Who has it.
         new: NodeId,
     },
 }
 
-/// By what a descriptor follows the one before it.
+/// What authorises a descriptor as the successor of the previous one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Link {
-    /// Enough administrators of the one before have signed it.
+    /// Signed by a quorum of the previous descriptor's administrators.
     Administrators,
-    /// The standing policy: the join token and a majority of the members have signed it.
+    /// Signed by the join token and a majority of the members, under the replacement policy.
     Replacement(Replaced),
 }
 
-/// The record of the cluster.
+/// The cluster's servers, administrators and policies.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Descriptor {
     /// The suite of its signatures.
     pub suite: u16,
-    /// 0 for the first, one more for each next.
+    /// The position in the chain, starting at 0.
     pub number: u64,
-    /// The hash of the one before; none for the first.
+    /// The hash of the previous descriptor; `None` for the first.
     pub former: Option<Hash>,
     /// A random value that makes the first descriptor, and so the cluster id, unique. Only a [`Recovery`] changes it.
     pub nonce: [u8; 16],
-    /// The certificate authority of the processes, DER.
+    /// The CA certificate of the servers, in DER.
     pub authority: Vec<u8>,
-    /// Who may sign the next descriptor.
+    /// The keys that may sign the next descriptor.
     pub administrators: Vec<PublicKey>,
-    /// How many of them must.
+    /// The number of administrator signatures required.
     pub quorum: u8,
     /// The metadata members.
     pub members: Vec<Member>,
     /// The storage nodes.
     pub nodes: Vec<StorageNode>,
-    /// Who cosigns checkpoints.
+    /// The keys that cosign checkpoints.
     pub cosigners: Vec<PublicKey>,
-    /// The standing replacement policy.
+    /// The policy for replacing lost volumes automatically.
     pub replacement: Option<ReplacementPolicy>,
-    /// Whether anybody may register, or an invite is needed.
+    /// Whether users may register without an invite.
     pub open_registration: bool,
 }
 
-/// Why a descriptor was refused.
+/// Why a descriptor was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DescriptorError {
     #[error(transparent)]
@@ -130,17 +124,17 @@ pub enum DescriptorError {
     NotReplacement(&'static str),
 }
 
-/// A descriptor as it travels: exact bytes and signatures.
+/// A descriptor's exact bytes and their signatures.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedDescriptor {
     /// The encoding of a [`Descriptor`].
     pub bytes: Vec<u8>,
-    /// Who signed, and their signatures: administrators, or for a replacement the join token and members.
+    /// Signatures of administrators or, for a replacement, of the join token and members.
     pub signatures: Vec<(PublicKey, Signature)>,
 }
 
 impl Descriptor {
-    /// The hash of this descriptor; of the first one, the cluster's id.
+    /// The descriptor's hash. That of the first descriptor is the cluster ID.
     pub fn hash(&self) -> Hash {
         Hash::of("coffer/v1/descriptor", &encode(self))
     }
@@ -158,7 +152,7 @@ impl SignedDescriptor {
         Self { bytes, signatures }
     }
 
-    /// Reads and checks the first descriptor of a cluster, pinned or not, and gives its id.
+    /// Decodes and verifies a cluster's first descriptor, against `pinned` if given. Also returns the cluster ID.
     pub fn verify_first(
         &self,
         pinned: Option<ClusterId>,
@@ -179,7 +173,7 @@ impl SignedDescriptor {
         Ok((found, descriptor))
     }
 
-    /// Signs the next descriptor of a cluster, as administrators of the one before.
+    /// Signs a successor with the previous descriptor's administrator keys.
     pub fn next(cluster: &ClusterId, next: &Descriptor, administrators: &[&dyn Signer]) -> Self {
         let bytes = encode(next);
         let sign = |admin: &&dyn Signer| {
@@ -189,7 +183,7 @@ impl SignedDescriptor {
         Self { bytes, signatures }
     }
 
-    /// Reads and checks the descriptor that follows `former`.
+    /// Decodes and verifies the successor of `former`.
     pub fn verify_next(
         &self,
         cluster: &ClusterId,
@@ -198,7 +192,7 @@ impl SignedDescriptor {
         self.verify_link(cluster, former).map(|(next, _)| next)
     }
 
-    /// Reads and checks the descriptor that follows `former`, and says by what it does.
+    /// Like [`Self::verify_next`], and also returns what authorises the successor.
     pub fn verify_link(
         &self,
         cluster: &ClusterId,
@@ -236,8 +230,8 @@ impl SignedDescriptor {
 }
 
 impl Descriptor {
-    /// The descriptor after this one in which `new` has the place of the member `lost`; none if there is no
-    /// such member, or no number is left. What the policy says of it is for [`Self::replaces_in`].
+    /// The successor in which `new` replaces the member `lost`. `None` if there is no such member or the number would
+    /// overflow. [`Self::replaces_in`] checks the policy.
     pub fn with_member_replaced(
         &self,
         lost: MemberId,
@@ -250,7 +244,7 @@ impl Descriptor {
         Some(next)
     }
 
-    /// The descriptor after this one in which `new` has the place of the storage node `lost`.
+    /// The successor in which `new` replaces the storage node `lost`.
     pub fn with_node_replaced(&self, lost: NodeId, new: NodeId, key: PublicKey) -> Option<Self> {
         let mut next = self.following()?;
         let seat = next.nodes.iter_mut().find(|node| node.id == lost)?;
@@ -258,14 +252,14 @@ impl Descriptor {
         Some(next)
     }
 
-    /// The descriptor after this one with nothing changed yet.
+    /// An otherwise unchanged successor.
     fn following(&self) -> Option<Self> {
         let number = self.number.checked_add(1)?;
         Some(Self { number, former: Some(self.hash()), ..self.clone() })
     }
 
-    /// Whose place changes hands, if this is `former` with exactly one id and key changed and `former` has
-    /// a policy for that. Signatures are not looked at.
+    /// Checks that this is `former` with exactly one server's ID and key changed, and that `former` has a replacement
+    /// policy. Does not check signatures.
     pub fn replaces_in(&self, former: &Self) -> Result<Replaced, &'static str> {
         if former.replacement.is_none() {
             return Err("the previous descriptor has no replacement policy");
@@ -293,14 +287,14 @@ impl Descriptor {
         if former.names_key(&key) {
             return Err("the new server's key is already in use");
         }
-        // Whatever else differs, the number and the hash of the one before included, shows here.
+        // Catches every other difference, including the number and the predecessor's hash.
         if expected.as_ref() != Some(self) {
             return Err("more than one id and key changed");
         }
         Ok(replaced)
     }
 
-    /// Whether a key is anybody's in this descriptor, the join token's included.
+    /// Whether the descriptor already uses this key, including as the join token.
     fn names_key(&self, key: &PublicKey) -> bool {
         self.administrators.contains(key)
             || self.cosigners.contains(key)
@@ -314,7 +308,7 @@ impl Descriptor {
         self.replacement.as_ref().is_some_and(|policy| policy.join_token == join_token_hash(key))
     }
 
-    /// Whether the policy's join token has signed the descriptor `bytes` that is to follow this one.
+    /// Whether the policy's join token signed the successor `bytes`.
     pub fn has_token_signed(
         &self,
         cluster: &ClusterId,
@@ -327,8 +321,8 @@ impl Descriptor {
         })
     }
 
-    /// Whether a majority of all members has signed; the one who is replaced counts among all, and its
-    /// signature for nothing.
+    /// Whether a majority of the members signed. A member being replaced counts towards the total, but its signature is
+    /// ignored.
     fn members_vouch(
         &self,
         cluster: &ClusterId,
@@ -343,7 +337,7 @@ impl Descriptor {
                         && key.verify(Domain::Replacement, cluster, bytes, signature).is_ok()
                 })
         };
-        // Two members of one key would be one signer.
+        // Members that share a key count as one signer.
         let keys: BTreeSet<PublicKey> =
             self.members.iter().filter(counts).map(|member| member.key).collect();
         keys.len() > self.members.len() / 2
@@ -351,7 +345,7 @@ impl Descriptor {
 }
 
 impl Descriptor {
-    /// Whether enough administrators of this descriptor have signed `bytes`. Each counts once.
+    /// Whether a quorum of distinct administrators signed `bytes`.
     pub fn approves(
         &self,
         domain: Domain,
@@ -371,8 +365,7 @@ impl Descriptor {
         !signed.is_empty() && signed.len() >= usize::from(self.quorum)
     }
 
-    /// The last of the signed descriptors that follow this one, each checked by the one before it. Those
-    /// this one has behind it already are passed over.
+    /// Verifies a chain of successors and returns the last. Skips descriptors that are not newer.
     pub fn follow<B: AsRef<[u8]>>(
         self,
         cluster: &ClusterId,
@@ -430,20 +423,20 @@ impl Descriptor {
     }
 }
 
-/// What a reader knows who follows the descriptors one after the other: the latest, and whom those on the way
-/// have put in whose place.
+/// The result of verifying the descriptor chain: the latest descriptor, and the replacements and recoveries leading to
+/// it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Followed {
-    /// The latest.
+    /// The latest descriptor.
     pub descriptor: Descriptor,
-    /// Lost storage nodes and those in their places, in order.
+    /// Pairs of lost and replacement storage nodes, oldest first.
     replaced: Vec<(NodeId, NodeId)>,
-    /// The recoveries on the way, each with its timeline, oldest first.
+    /// The recoveries, each with its timeline, oldest first.
     pub recoveries: Vec<(u64, Recovery)>,
 }
 
 impl Followed {
-    /// Begins with a descriptor; layouts in which a node was replaced before it are not accepted.
+    /// Starts at `descriptor`. Layouts that depend on an earlier node replacement are rejected.
     pub const fn new(descriptor: Descriptor) -> Self {
         Self { descriptor, replaced: Vec::new(), recoveries: Vec::new() }
     }
@@ -453,8 +446,8 @@ impl Followed {
         self.recoveries.last().map_or(0, |(timeline, _)| *timeline)
     }
 
-    /// Goes on to the descriptors that follow, each checked by the one before it; those behind already are
-    /// passed over. Those before one that does not check out count.
+    /// Verifies and applies successors, skipping those that are not newer. On failure, the successors verified so far
+    /// remain applied.
     pub fn follow<B: AsRef<[u8]>>(
         &mut self,
         cluster: &ClusterId,
@@ -470,7 +463,7 @@ impl Followed {
         Ok(())
     }
 
-    /// Goes on to the very next descriptor.
+    /// Verifies and applies the immediate successor.
     pub fn step(
         &mut self,
         cluster: &ClusterId,
@@ -486,7 +479,7 @@ impl Followed {
         Ok(())
     }
 
-    /// Reads and checks a layout by what the descriptors say.
+    /// Decodes a layout and verifies it against the descriptor chain.
     pub fn verify_layout(&self, signed: &[u8], cluster: &ClusterId) -> Result<Layout, LayoutError> {
         let administrators = &self.descriptor.administrators;
         Layout::verify_replaced(signed, cluster, administrators, &self.replaced)

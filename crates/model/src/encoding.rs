@@ -9,9 +9,9 @@ use borsh::{BorshDeserialize, BorshSerialize};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("malformed {what}: {reason}")]
 pub struct Malformed {
-    /// The type that was asked for.
+    /// The expected type.
     pub what: &'static str,
-    /// What the decoder met.
+    /// The decoder's error.
     pub reason: String,
 }
 
@@ -20,7 +20,7 @@ pub fn encode<T: BorshSerialize>(value: &T) -> Vec<u8> {
     borsh::to_vec(value).expect("writing to a Vec cannot fail")
 }
 
-/// Reads a value from its canonical bytes, all of them.
+/// Decodes a value. Rejects trailing bytes.
 pub fn decode<T: BorshDeserialize>(what: &'static str, bytes: &[u8]) -> Result<T, Malformed> {
     borsh::from_slice(bytes).map_err(|error| Malformed { what, reason: error.to_string() })
 }

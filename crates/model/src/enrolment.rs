@@ -1,5 +1,5 @@
-//! What a process says of itself when it applies to the authority for a certificate, and for its place in a
-//! cluster that is to be founded (docs/formats/enrolment.md).
+//! Enrolment statements, with which a server requests a certificate from the authority and a place in a cluster being
+//! bootstrapped. See `docs/formats/enrolment.md`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -8,14 +8,14 @@ use crate::signing::PublicKey;
 
 /// The version of [`Statement`].
 pub const STATEMENT_VERSION: u16 = 1;
-/// There may be no cluster yet, so a statement is signed for this one.
+/// The cluster ID under which statements are signed, since the cluster may not exist yet.
 pub const NO_CLUSTER: ClusterId = ClusterId::from_bytes([0; 32]);
-/// An encoded statement is no longer than this.
+/// Maximum encoded size of a statement.
 pub const STATEMENT_BYTES_MAX: usize = 16 * 1024;
-/// The most host names a certificate is asked for.
+/// Maximum number of host names in a certificate.
 pub const NAMES_MAX: usize = 64;
 
-/// What kind of process applies.
+/// The role of the server that enrols.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, BorshSerialize, BorshDeserialize)]
 pub enum Applicant {
     /// A metadata member.
@@ -27,7 +27,7 @@ pub enum Applicant {
 }
 
 impl Applicant {
-    /// The role in the certificate, and in the identity on the volume.
+    /// The role name in the certificate and in the volume's identity.
     pub const fn role(self) -> &'static str {
         match self {
             Self::Member => "metadata",
@@ -37,28 +37,27 @@ impl Applicant {
     }
 }
 
-/// An application. The process's own key and the join token sign its encoding.
+/// An enrolment request, signed by the server's own key and by the join token.
 #[derive(Clone, Debug, PartialEq, Eq, BorshSerialize, BorshDeserialize)]
 pub struct Statement {
     /// [`STATEMENT_VERSION`].
     pub version: u16,
-    /// What applies.
     pub applicant: Applicant,
-    /// The random id on its volume.
+    /// The random ID of the server's volume.
     pub id: [u8; 16],
-    /// The public key on its volume.
+    /// The public key of the server's volume.
     pub key: PublicKey,
-    /// Where it is reached, `host:port`; empty for a gateway.
+    /// The server's `host:port`; empty for a gateway.
     pub address: String,
     /// The zone of a storage node.
     pub zone: String,
     /// The weight of a storage node.
     pub weight: u32,
-    /// The host names the certificate shall be good for.
+    /// The host names for the certificate.
     pub names: Vec<String>,
-    /// A PKCS #10 request (RFC 2986) with the public key of the certificate; nothing else of it counts.
+    /// A PKCS #10 request (RFC 2986). Only its public key is used.
     pub request: Vec<u8>,
-    /// The cluster its volume belongs to, if it belongs to one.
+    /// The cluster that the volume already belongs to, if any.
     pub cluster: Option<ClusterId>,
 }
 

@@ -20,7 +20,6 @@ pub struct Evidence {
     pub descriptor: SignedDescriptor,
     /// The encoded descriptors after it.
     pub successors: Vec<Vec<u8>>,
-    /// The check.
     pub check: Check,
     /// The index of the contradicted claim.
     pub claim: u32,
@@ -35,14 +34,13 @@ pub struct CheckReply {
     pub request: Request,
     /// One per claim.
     pub verdicts: Vec<Verdict>,
-    /// The member's statement about both.
+    /// The member's statement, which binds the request to the verdicts.
     pub signed: SignedStatement,
 }
 
 /// What valid evidence proves.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Dispute {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The contradicted claim.
     pub claim: Claim,
@@ -52,7 +50,7 @@ pub struct Dispute {
     pub contradicting: BTreeMap<MemberId, Contradiction>,
 }
 
-/// Why a file is not evidence.
+/// Why a file is not valid evidence.
 #[derive(Debug, thiserror::Error)]
 pub enum EvidenceError {
     #[error("it is not an evidence file")]
@@ -78,7 +76,7 @@ impl Evidence {
         Ok(decode("evidence", bytes.strip_prefix(MAGIC).ok_or(EvidenceError::NotEvidence)?)?)
     }
 
-    /// Verifies every signature, and returns who contradicts whom.
+    /// Verifies every signature, and returns which members confirm and contradict the claim.
     pub fn verify(&self) -> Result<Dispute, EvidenceError> {
         let (cluster, keys) = self.member_keys()?;
         let is_signed = |signed: &SignedStatement| {
@@ -125,7 +123,8 @@ impl Evidence {
 }
 
 impl Dispute {
-    /// The members of which at least one is faulty. If at most one member is, an honest one is never named alone.
+    /// A set that contains at least one faulty member. With at most one faulty member, an honest one is never the only
+    /// suspect.
     pub fn suspects(&self) -> BTreeSet<MemberId> {
         let claimed = &self.claim.signed;
         let signer = [claimed.member].into_iter().chain(claimed.unchecked_from);

@@ -1,4 +1,4 @@
-//! BLAKE3 hashes, each under a domain string of its own.
+//! Domain-separated BLAKE3 hashes.
 
 use std::fmt;
 
@@ -9,12 +9,10 @@ use borsh::{BorshDeserialize, BorshSerialize};
 pub struct Hash([u8; 32]);
 
 impl Hash {
-    /// Takes 32 bytes as a hash that was computed elsewhere.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the hash.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -40,8 +38,8 @@ impl fmt::Display for Hash {
     }
 }
 
-/// The hash that names a detached payload (a sealed name, sealed attributes, a version's payload,
-/// a keyring, a login record).
+/// The hash that identifies a detached payload: an encrypted name, attributes, version metadata, a keyring or a login
+/// record.
 pub fn payload_hash(payload: &[u8]) -> Hash {
     Hash::of("coffer/v1/payload", payload)
 }

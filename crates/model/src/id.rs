@@ -1,4 +1,4 @@
-//! Identifiers. Each is a type of its own, so that one cannot be taken for another.
+//! Identifiers, each a distinct type so that they cannot be mixed up.
 
 use std::fmt;
 use std::str::FromStr;
@@ -19,12 +19,10 @@ macro_rules! id {
         pub struct $name([u8; $len]);
 
         impl $name {
-            /// Takes the bytes as this kind of id.
             pub const fn from_bytes(bytes: [u8; $len]) -> Self {
                 Self(bytes)
             }
 
-            /// The bytes of the id.
             pub const fn as_bytes(&self) -> &[u8; $len] {
                 &self.0
             }
@@ -91,38 +89,37 @@ id!(
     PrincipalId, 16
 );
 id!(
-    /// A file, directory or symlink. A vault is named by the inode of its root, a home likewise.
+    /// A file, directory or symlink. Vaults and homes are identified by their root inode.
     InodeId, 16
 );
 id!(
-    /// A storage node; random, made at its first start, kept on its volume.
+    /// A storage node. Random, generated at first start and stored on its volume.
     NodeId, 16
 );
 id!(
-    /// One attempt to write content: what an interrupted upload has to remember.
+    /// One attempt to write content. An interrupted upload resumes with the same ID.
     WriteId, 16
 );
 id!(
-    /// One request of one principal; a repeat of it gets the first answer.
+    /// A principal's idempotency key: a retry returns the original result.
     RequestId, 16
 );
 id!(
-    /// BLAKE3 of a sealed chunk's bytes.
+    /// The BLAKE3 hash of a chunk's ciphertext.
     ChunkId, 32
 );
 id!(
-    /// What a name in a directory is looked up by; keyed, so it tells nothing about the name.
+    /// The lookup key of a name in a directory: a keyed hash that reveals nothing about the name.
     NameTag, 32
 );
 
-/// A metadata member: a random number made at its first start, kept on its volume, never reused.
+/// A metadata member. Random, generated at first start, stored on its volume and never reused.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct MemberId(u64);
 
 impl MemberId {
-    /// Takes a number as a member's id.
     pub const fn from_u64(id: u64) -> Self {
         Self(id)
     }
@@ -133,7 +130,6 @@ impl MemberId {
         Self(u64::from_le_bytes([a, b, c, d, e, f, g, h]))
     }
 
-    /// The number.
     pub const fn as_u64(self) -> u64 {
         self.0
     }

@@ -1,5 +1,5 @@
-//! Placement: chunk-id space is cut into partitions, and a versioned table says which storage nodes
-//! hold each partition, in order. Where a chunk lies is computed, never stored.
+//! Chunk placement. The chunk ID space is divided into partitions, and a versioned table maps each to an ordered list
+//! of storage nodes. Locations are computed, never stored.
 
 use std::collections::BTreeSet;
 
@@ -11,27 +11,25 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 
 /// The default number of partition bits: 4,096 partitions.
 pub const PARTITION_BITS: u8 = 12;
-/// How many copies of a chunk there are.
+/// The replication factor.
 pub const REPLICAS: u8 = 3;
-/// How many of them must be durable before a write is acknowledged.
+/// The write quorum: replicas that must be durable before a write is acknowledged.
 pub const REPLICAS_DURABLE: usize = 2;
 
-/// How many replacements a signed layout may carry; beyond, administrators have to sign it anew.
+/// Maximum number of node replacements in a signed layout. Beyond it, an administrator must sign a new layout.
 pub const REPLACEMENTS_MAX: usize = 256;
 
-/// One slice of chunk-id space.
+/// A range of the chunk ID space.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct Partition(u16);
 
 impl Partition {
-    /// The partition with this number.
     pub const fn from_number(number: u16) -> Self {
         Self(number)
     }
 
-    /// The number.
     pub const fn number(self) -> u16 {
         self.0
     }
@@ -54,7 +52,7 @@ pub struct Layout {
     table: Vec<u16>,
 }
 
-/// A layout that contradicts itself.
+/// Why a layout is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum LayoutError {
     #[error(transparent)]
@@ -67,8 +65,8 @@ pub enum LayoutError {
     NotReplaced(NodeId),
 }
 
-/// A layout as it travels: the bytes an administrator signed, and whom descriptors have put in whose place
-/// since. The list is not there where it is empty.
+/// The wire form of a layout: the bytes that an administrator signed, and the node replacements since. An empty list is
+/// omitted from the encoding.
 struct SignedLayout {
     bytes: Vec<u8>,
     signature: Signature,
@@ -101,7 +99,7 @@ impl SignedLayout {
         administrators.iter().any(|key| signed(key).is_ok())
     }
 
-    /// The layout, with everybody in the place they have now.
+    /// Decodes the layout and applies the replacements.
     fn layout(&self) -> Result<Layout, LayoutError> {
         let mut layout: Layout = decode("layout", &self.bytes)?;
         layout.check()?;
@@ -113,8 +111,7 @@ impl SignedLayout {
 }
 
 impl Layout {
-    /// Makes a layout from its table: `replicas` node indices for each of 2^`partition_bits`
-    /// partitions.
+    /// Builds a layout from a table of `replicas` node indices for each of 2^`partition_bits` partitions.
     pub fn new(
         version: u64,
         partition_bits: u8,
@@ -155,7 +152,7 @@ impl Layout {
         self.version
     }
 
-    /// How many bits of a chunk id name its partition.
+    /// The number of leading chunk ID bits that select the partition.
     pub fn partition_bits(&self) -> u8 {
         self.partition_bits
     }
@@ -209,7 +206,7 @@ impl Layout {
         SignedLayout { bytes, signature, replaced: Vec::new() }.encode()
     }
 
-    /// Puts `new` in the place of `lost`, which makes the next version of the layout.
+    /// Replaces `lost` with `new` and increments the version.
     fn replace(&mut self, lost: NodeId, new: NodeId) -> Result<(), LayoutError> {
         let not_replaced = LayoutError::NotReplaced(lost);
         if self.nodes.contains(&new) {
@@ -224,8 +221,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Reads and checks a layout that an administrator has signed as it is: one in which no descriptor has
-    /// replaced a storage node since.
+    /// Decodes and verifies a signed layout that has no node replacements.
     pub fn verify(
         signed: &[u8],
         cluster: &ClusterId,
@@ -234,8 +230,8 @@ impl Layout {
         Self::verify_replaced(signed, cluster, administrators, &[])
     }
 
-    /// Reads and checks a signed layout. `replaced` are the storage nodes that descriptors have put in the
-    /// place of others, as [`crate::descriptor::SignedDescriptor::verify_link`] says.
+    /// Decodes and verifies a signed layout. `replaced` lists the node replacements that descriptors authorise (see
+    /// [`crate::descriptor::SignedDescriptor::verify_link`]).
     pub fn verify_replaced(
         signed: &[u8],
         cluster: &ClusterId,
@@ -252,13 +248,13 @@ impl Layout {
         signed.layout()
     }
 
-    /// Whether one of these administrators has signed the layout, before any replacement.
+    /// Whether one of these administrators signed the base layout. Ignores replacements.
     pub fn is_signed_by(signed: &[u8], cluster: &ClusterId, administrators: &[PublicKey]) -> bool {
         SignedLayout::decode(signed).is_ok_and(|it| it.is_signed_by(cluster, administrators))
     }
 
-    /// The signed layout after this one in which `new` has the place of `lost`; none if `lost` has no place
-    /// in it. That a descriptor says so is for the caller to know.
+    /// Appends a node replacement to a signed layout. `None` if `lost` is not in the layout. The caller must check that
+    /// a descriptor authorises it.
     pub fn with_replaced(
         signed: &[u8],
         lost: NodeId,
@@ -277,8 +273,8 @@ impl Layout {
         Ok(Some(signed.encode()))
     }
 
-    /// Reads a signed layout whose signature was checked before it was kept: the administrators of
-    /// that time may be others by now.
+    /// Decodes a stored layout without checking its signature, which was verified before it was stored. The
+    /// administrators may have changed since.
     pub fn of_checked(signed: &[u8]) -> Result<Self, LayoutError> {
         SignedLayout::decode(signed)?.layout()
     }

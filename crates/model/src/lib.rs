@@ -1,8 +1,8 @@
-//! What everybody in a Coffer cluster may know: ids, sizes, sealed chunks, manifests, records, ops,
-//! tickets, receipts, and how each of them is hashed and verified.
+//! Coffer's data model, shared by clients and servers: IDs, encrypted chunks, manifests, records, ops, tickets and
+//! receipts, with their hashes and signatures.
 //!
-//! There is no IO here, no clock, no randomness and no secret: a function of this crate gives the
-//! same answer on every machine. The byte formats are specified in `docs/formats/`.
+//! The crate is deterministic: it has no I/O, clock, randomness or secrets. The formats are specified in
+//! `docs/formats/`.
 
 pub mod access;
 pub mod answer;

@@ -1,5 +1,5 @@
-//! The log: every applied bundle and every system op, as exact bytes with outcomes, one leaf each
-//! of an RFC 6962 tree. Sequence n is leaf n.
+//! The operation log: every applied bundle and system op, as exact bytes with outcomes. The entry with sequence n is
+//! leaf n of an RFC 6962 Merkle tree.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -10,7 +10,7 @@ use crate::merkle::{TreeHash, leaf_hash};
 use crate::signing::Signature;
 use crate::time::LogTime;
 
-/// The position in the log; what clients send back so that no replica takes them backwards.
+/// The length of the log. Clients send it back so that no replica serves them an older state.
 #[derive(
     Clone,
     Copy,
@@ -25,20 +25,18 @@ use crate::time::LogTime;
     BorshDeserialize,
 )]
 pub struct Revision {
-    /// The metadata group; there is one, 0.
+    /// The metadata group. Always 0.
     pub group: u32,
-    /// How many log entries there are.
+    /// The number of log entries.
     pub sequence: u64,
 }
 
 /// A member's signed reading of its clock.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ClockReading {
-    /// Who read.
     pub member: MemberId,
-    /// What the clock said.
     pub time: LogTime,
-    /// Over the encoding of (member, time).
+    /// The signature over the encoding of `(member, time)`.
     pub signature: Signature,
 }
 
@@ -52,22 +50,22 @@ pub enum SystemOp {
         /// A signed layout.
         layout: Vec<u8>,
     },
-    /// Log time moves to the lower median of these readings, unless that is in its past.
+    /// Advances log time to the lower median of the readings. It never moves backwards.
     Tick {
-        /// Of a majority of members, each once.
+        /// One reading each from a majority of the members.
         readings: Vec<ClockReading>,
     },
-    /// A storage node says where it is: the signed bytes of a [`crate::log::NodeReport`].
+    /// A storage node's address and capacity: a signed [`crate::log::NodeReport`].
     NodeReport {
         /// The encoding of the report.
         report: Vec<u8>,
         /// The node's signature over it.
         signature: Signature,
     },
-    /// Every member understands this version of the state machine; from here on it is in force. What
-    /// stands below was added by version 2, and changes nothing before it is in force.
+    /// Activates a state machine version that all members support. The variants below have no effect before version 2
+    /// is active.
     CoreVersion {
-        /// One more than the version in force.
+        /// The active version plus one.
         version: u32,
     },
     /// The next descriptor of the cluster.
@@ -75,8 +73,7 @@ pub enum SystemOp {
         /// Encoding of a [`crate::descriptor::SignedDescriptor`].
         descriptor: Vec<u8>,
     },
-    /// The next layout. Those before it stay readable until every node of this one has proven its
-    /// share.
+    /// The next layout. Earlier layouts stay readable until every node of this one has proven that it holds its share.
     NextLayout {
         /// A signed layout.
         layout: Vec<u8>,
@@ -95,12 +92,12 @@ pub enum SystemOp {
         /// The administrators' signatures over it.
         signatures: Vec<(crate::signing::PublicKey, Signature)>,
     },
-    /// One step of removing an inode for good that was deleted longer ago than retention says.
+    /// One step of permanently removing an inode whose retention period has expired.
     Purge {
         /// The inode.
         inode: crate::id::InodeId,
     },
-    /// One step of giving the names that were removed before core version 5 their place in the history.
+    /// One step of the migration that adds names removed before core version 5 to the history.
     TakeOver,
     /// Removes parts of an inode's history, as far as a rule or a purge request allows. Since core version 9, like all that
     /// follow.
@@ -135,24 +132,21 @@ pub enum HistoryRecord {
     Staged(crate::id::WriteId),
 }
 
-/// Where a storage node is and what it has.
+/// A storage node's address and capacity.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct NodeReport {
-    /// The node.
     pub node: crate::id::NodeId,
-    /// Rises with every report, so that an old one cannot come back.
+    /// Increases with every report, to prevent replay.
     pub number: u64,
     /// `host:port` of its endpoint.
     pub address: String,
-    /// Bytes it offers.
     pub capacity_bytes: u64,
 }
 
-/// What one entry of the log is about.
+/// The content of a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum LogBody {
-    /// A bundle: header bytes and signature (the header names the root of the ops), and what became
-    /// of each op.
+    /// A bundle's header, which holds the Merkle root of its ops, with its signature and the outcome of each op.
     Bundle {
         /// The header bytes.
         header: Vec<u8>,
@@ -172,7 +166,6 @@ pub struct LogEntry {
     pub sequence: u64,
     /// Log time when it was applied.
     pub time: LogTime,
-    /// What it is about.
     pub body: LogBody,
 }
 
@@ -183,15 +176,13 @@ impl LogEntry {
     }
 }
 
-/// A chunk that a commit names: what storage nodes follow.
+/// A committed chunk reference: one row of the feed that storage nodes follow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ChunkRow {
-    /// The chunk.
     pub chunk: crate::id::ChunkId,
-    /// Its sealed length.
+    /// The ciphertext length.
     pub length: u32,
-    /// The file that names it.
+    /// The file that references the chunk.
     pub inode: crate::id::InodeId,
-    /// How it is spread.
     pub scheme: crate::chunk::Redundancy,
 }

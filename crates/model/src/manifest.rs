@@ -1,10 +1,9 @@
-//! Manifests: which sealed chunk stands behind which slot of a file, as a hash tree of small pages.
+//! Manifests: hash trees of small pages that map a file's slots to chunks.
 //!
-//! Slot i covers the bytes i·class to (i+1)·class. A leaf page lists up to 64 slots, an interior
-//! page the hashes of up to 64 pages. There is one tree for one list of slots: no page ends with a
-//! hole, no page is empty (its place is left out), and the height follows from the slot count.
-//! So a change of one slot touches one page a level, and whoever knows the changed slots and the
-//! old pages computes the new root.
+//! Slot i covers the bytes i·class to (i+1)·class. A leaf page lists up to 64 slots, and an interior page the hashes of
+//! up to 64 pages. The tree is canonical: no page ends with a hole, empty pages are omitted, and the slot count
+//! determines the height. Changing one slot therefore rewrites one page per level, and the changed slots and the old
+//! pages suffice to compute the new root.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,25 +16,23 @@ use crate::id::{ChunkId, WriteId};
 
 /// Slots in a leaf page, children in an interior page.
 pub const FANOUT: u64 = 64;
-/// The largest encoded page.
+/// Maximum encoded size of a page.
 pub const PAGE_BYTES_MAX: usize = 4096;
-/// The most slots a file has: 2^40, an exbibyte at 1 MiB a slot.
+/// Maximum number of slots per file: one exbibyte with 1 MiB slots.
 pub const SLOTS_MAX: u64 = 1 << 40;
-/// The most slots one op changes; larger changes go as partial versions.
+/// Maximum number of slots that one op changes. Larger changes are staged as partial versions.
 pub const CHANGES_MAX: usize = 8192;
 
-/// The chunk behind a slot.
+/// The chunk that stores a slot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SlotChunk {
-    /// Its id.
     pub chunk: ChunkId,
-    /// Its sealed length in bytes.
+    /// The ciphertext length in bytes.
     pub length: u32,
-    /// The write that sealed it; part of the sealing context.
+    /// The write that encrypted it; part of the encryption context.
     pub write: WriteId,
-    /// The generation of the file key it was sealed under.
+    /// The generation of the file key that encrypted it.
     pub generation: u32,
-    /// How it is spread over nodes.
     pub scheme: Redundancy,
 }
 
@@ -44,7 +41,7 @@ pub struct SlotChunk {
 pub enum Slot {
     /// Zeros; nothing is stored.
     Hole,
-    /// A sealed chunk.
+    /// An encrypted chunk.
     Chunk(SlotChunk),
 }
 
@@ -53,11 +50,11 @@ pub enum Slot {
 pub enum Page {
     /// Up to 64 slots, the last not a hole.
     Leaf(Vec<Slot>),
-    /// Up to 64 children, the last present; `None` stands for a subtree of holes.
+    /// Up to 64 children, the last present. `None` is a subtree of holes.
     Interior(Vec<Option<Hash>>),
 }
 
-/// The root of a manifest: nothing at all where every slot is a hole.
+/// The root of a manifest; `None` if every slot is a hole.
 pub type Root = Option<Hash>;
 
 /// Why a manifest could not be read or changed.
@@ -76,7 +73,7 @@ pub enum ManifestError {
 }
 
 impl Page {
-    /// The encoding and its hash.
+    /// Returns the page's hash and encoding.
     pub fn seal(&self) -> (Hash, Vec<u8>) {
         let bytes = encode(self);
         (Self::hash(&bytes), bytes)
@@ -87,7 +84,7 @@ impl Page {
         Hash::of("coffer/v1/manifest-page", bytes)
     }
 
-    /// Reads a page, refusing every form but the canonical one.
+    /// Decodes a page. Rejects non-canonical forms.
     pub fn parse(bytes: &[u8]) -> Result<Self, ManifestError> {
         let what = "manifest page";
         let page: Self = decode(what, bytes)?;
@@ -103,9 +100,9 @@ impl Page {
     }
 }
 
-/// Where pages come from.
+/// A source of manifest pages.
 pub trait Pages {
-    /// Gives the page with this hash, if it is there.
+    /// Looks up a page by its hash.
     fn page(&self, hash: &Hash) -> Result<Option<Page>, ManifestError>;
 }
 
@@ -140,8 +137,8 @@ pub struct Changed {
     pub pages: Vec<(Hash, Vec<u8>)>,
 }
 
-/// Changes a manifest: from `old_slots` slots under `old` to `new_slots`, with `changes` (strictly
-/// ascending) put in. Slots beyond the old end that are not named are holes.
+/// Resizes the manifest `old` from `old_slots` to `new_slots` and applies `changes`, which must be strictly ascending.
+/// Added slots default to holes.
 pub fn change(
     pages: &impl Pages,
     old: Root,
@@ -176,7 +173,7 @@ pub fn change(
     if !changes.is_empty() {
         root = writer.put(root, level, 0, changes)?;
     }
-    // A page that a later step replaced is not part of the new tree; keeping it would be garbage.
+    // Drop intermediate pages that a later step replaced.
     let live = writer.reachable(root);
     let written = writer.written;
     Ok(Changed {
@@ -188,7 +185,7 @@ pub fn change(
 struct Writer<'a, P> {
     pages: &'a P,
     written: Vec<(Hash, Vec<u8>)>,
-    /// Where each page stands in `written`.
+    /// Each page's index in `written`.
     places: BTreeMap<Hash, usize>,
 }
 
@@ -266,7 +263,7 @@ impl<P: Pages> Writer<'_, P> {
         Ok(self.children(node)?.first().copied().flatten())
     }
 
-    /// Drops everything from slot `keep` on below `node`.
+    /// Truncates the subtree `node` to `keep` slots.
     fn cut(&mut self, node: Root, level: u32, keep: u64) -> Result<Root, ManifestError> {
         if node.is_none() || level == 0 || keep == 0 {
             return Ok(None);
@@ -291,7 +288,7 @@ impl<P: Pages> Writer<'_, P> {
         Ok(self.interior(children))
     }
 
-    /// Puts `changes` below `node`, whose first slot is `start`.
+    /// Applies `changes` to the subtree `node`, whose first slot is `start`.
     fn put(
         &mut self,
         node: Root,
@@ -333,9 +330,8 @@ fn index(value: u64) -> usize {
     usize::try_from(value).expect("an index inside a page is small")
 }
 
-/// Reads slots `from..to` of a manifest of `slots` slots; holes are left out. Every page is looked
-/// up by its hash, so the result is what the root committed to. The hashes of missing pages are
-/// reported one at a time.
+/// Reads the slots `from..to` of a manifest of `slots` slots, omitting holes. Pages are looked up by hash, so the root
+/// authenticates the result. Fails at the first missing page.
 pub fn read(
     pages: &impl Pages,
     root: Root,
@@ -349,8 +345,8 @@ pub fn read(
     Ok(found)
 }
 
-/// Calls `visit` for every page that covers a slot in `from..to`, parents first; `visit` gives the
-/// page. Used to collect the pages of a range.
+/// Calls `visit` to load each page that covers a slot in `from..to`, parents first. Used to collect the pages of a
+/// range.
 pub fn walk(
     visit: &mut impl FnMut(&Hash) -> Result<Page, ManifestError>,
     root: Root,

@@ -1,15 +1,15 @@
-//! RFC 6962 Merkle trees over SHA-256: the log, the ops of a bundle, the receipts of a flush.
+//! RFC 6962 Merkle trees over SHA-256, used for the log, the ops of a bundle and the receipts of a flush.
 //!
-//! Leaves and interior nodes are hashed under different prefixes (0x00, 0x01), a proof must have
-//! exactly the length its tree demands, and a tree of size zero proves nothing.
+//! Leaves and interior nodes are hashed with different prefixes (0x00, 0x01). A proof must have exactly the length that
+//! its tree requires, and proofs about an empty tree are rejected.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 use sha2::{Digest, Sha256};
 
-/// A hash of such a tree.
+/// A node hash of a Merkle tree.
 pub type TreeHash = [u8; 32];
 
-/// A proof that does not lead to the root it was given for.
+/// A Merkle proof failed to verify.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the Merkle proof does not lead to the root")]
 pub struct BadProof;
@@ -35,7 +35,7 @@ const fn split(size: usize) -> usize {
     1 << (usize::BITS - 1 - (size - 1).leading_zeros())
 }
 
-/// The root over leaf hashes; of no leaves, the hash of the empty string.
+/// The root over leaf hashes. An empty tree's root is the hash of the empty string.
 pub fn root(leaves: &[TreeHash]) -> TreeHash {
     match leaves {
         [] => Sha256::digest(b"").into(),
@@ -47,7 +47,7 @@ pub fn root(leaves: &[TreeHash]) -> TreeHash {
     }
 }
 
-/// Roots and paths of one tree, every interior node computed once.
+/// A Merkle tree with a precomputed root and inclusion paths.
 #[derive(Debug, Clone)]
 pub struct Tree {
     root: TreeHash,
@@ -80,7 +80,6 @@ impl Tree {
         node_hash(&left, &right)
     }
 
-    /// The root.
     pub fn root(&self) -> TreeHash {
         self.root
     }
@@ -124,8 +123,8 @@ pub fn verify_inclusion(
     if last == 0 && hash == *root { Ok(()) } else { Err(BadProof) }
 }
 
-/// Checks that the tree of `old_size` leaves is a prefix of the tree of `new_size`
-/// (RFC 9162, section 2.1.4.2). An empty old tree proves nothing and is refused.
+/// Checks that the tree of `old_size` leaves is a prefix of the tree of `new_size` (RFC 9162, section 2.1.4.2). Rejects
+/// an empty old tree.
 pub fn verify_consistency(
     old_size: u64,
     new_size: u64,
@@ -177,13 +176,12 @@ pub fn verify_consistency(
 
 /// A tree that is too large for memory, read by its complete subtrees.
 pub trait Subtrees {
-    /// Why a hash cannot be read.
     type Error;
 
     /// The root over the `2^height` leaves that start at leaf `index << height`.
     fn subtree(&self, height: u32, index: u64) -> Result<TreeHash, Self::Error>;
 
-    /// The same, computed from its two halves.
+    /// Computes [`Self::subtree`] from its two halves.
     fn join_halves(&self, height: u32, index: u64) -> Result<TreeHash, Self::Error> {
         let left = self.subtree(height - 1, 2 * index)?;
         Ok(node_hash(&left, &self.subtree(height - 1, 2 * index + 1)?))
@@ -234,8 +232,8 @@ impl Subtrees for [TreeHash] {
     }
 }
 
-/// The right edge of a growing tree: all that is needed to append to it and to know its root.
-/// `peaks` are the roots of its full subtrees, largest first.
+/// The right edge of a growing tree, which suffices to append leaves and compute the root. `peaks` are the roots of its
+/// complete subtrees, largest first.
 #[derive(Debug, Clone, PartialEq, Eq, Default, BorshSerialize, BorshDeserialize)]
 pub struct Frontier {
     size: u64,

@@ -1,4 +1,4 @@
-//! Names: of files, of users, and the absolute paths made of both. This is the only validator.
+//! File names, user names and absolute paths. All name validation is here.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// The deepest path, in components below `/`. It bounds every walk to the root.
 pub const PATH_DEPTH_MAX: usize = 256;
 
-/// Why a name was refused.
+/// Why a name is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NameError {
     #[error("a name cannot be empty")]
@@ -38,19 +38,20 @@ pub enum NameError {
     TooDeep,
 }
 
-/// A file or directory name: 1–255 bytes of UTF-8, without `/` and NUL, and neither `.` nor `..`. It may have characters that
-/// steer a terminal, so people are shown it by `Display`. Names that people type, or that come from a file system, are
-/// brought to Unicode form NFC: macOS writes `é` as two characters, and means the same.
+/// A file or directory name: 1–255 bytes of UTF-8 without `/` or NUL, and neither `.` nor `..`.
+///
+/// It may contain terminal control characters, which `Display` escapes. Names from user input or a file system are
+/// normalised to NFC, because macOS writes `é` as two code points.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct FileName(String);
 
 impl FileName {
-    /// Takes bytes from a file system.
+    /// Validates and normalises a name from a file system.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, NameError> {
         std::str::from_utf8(bytes).map_err(|_| NameError::NotUtf8)?.parse()
     }
 
-    /// Takes a name as it was stored. It stays as it is: what is NFC may change with the tables of Unicode.
+    /// Validates a stored name without normalising it: NFC may change between Unicode versions.
     pub fn from_stored(bytes: &[u8]) -> Result<Self, NameError> {
         let text = std::str::from_utf8(bytes).map_err(|_| NameError::NotUtf8)?;
         Self::checked(text.to_owned())
@@ -77,7 +78,6 @@ impl FileName {
         Ok(Self(text))
     }
 
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -87,7 +87,7 @@ impl FromStr for FileName {
     type Err = NameError;
 
     fn from_str(text: &str) -> Result<Self, NameError> {
-        // The longest text is not normalised for nothing.
+        // Skip normalising input that is too long anyway.
         if is_nfc(text) || text.len() > 4 * NAME_BYTES_MAX {
             return Self::checked(text.to_owned());
         }
@@ -95,7 +95,7 @@ impl FromStr for FileName {
     }
 }
 
-/// The name on one line, for people.
+/// Escapes control characters.
 impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&one_line(&self.0))
@@ -107,7 +107,6 @@ impl fmt::Display for FileName {
 pub struct UserName(String);
 
 impl UserName {
-    /// The name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -156,7 +155,7 @@ impl RemotePath {
         Self { home: Some(owner), names: Vec::new() }
     }
 
-    /// The path as it is typed, stored and sent. `Display` is for people.
+    /// The unescaped path, as typed, stored and sent. Use `Display` for output.
     pub fn exact(&self) -> String {
         let home = self.home.iter().map(UserName::as_str);
         let names = home.chain(self.names.iter().map(FileName::as_str));
@@ -164,7 +163,7 @@ impl RemotePath {
         if path.is_empty() { "/".to_owned() } else { path }
     }
 
-    /// The user or group whose tree this is; none for `/` itself.
+    /// The owner of the home; `None` for `/`.
     pub fn home(&self) -> Option<&UserName> {
         self.home.as_ref()
     }
@@ -174,13 +173,13 @@ impl RemotePath {
         &self.names
     }
 
-    /// The directory above and the last name; none for `/` and for a home.
+    /// The parent directory and the last name; `None` for `/` and for a home.
     pub fn split(&self) -> Option<(Self, &FileName)> {
         let (last, above) = self.names.split_last()?;
         Some((Self { home: self.home.clone(), names: above.to_vec() }, last))
     }
 
-    /// This path with one more name; below `/` that is the name of a home.
+    /// Appends a name. Under `/` it must be a user name.
     pub fn join(&self, name: FileName) -> Result<Self, NameError> {
         if self.home.is_none() {
             return Ok(Self { home: Some(name.as_str().parse()?), names: Vec::new() });
@@ -193,13 +192,13 @@ impl RemotePath {
         Ok(path)
     }
 
-    /// The home, and each directory on the way to this path; at last the path itself.
+    /// Every ancestor from the home downwards, then the path itself.
     pub fn prefixes(&self) -> impl Iterator<Item = Self> {
         (0..=self.names.len())
             .map(|length| Self { home: self.home.clone(), names: self.names[..length].to_vec() })
     }
 
-    /// Whether `other` is this path or lies below it.
+    /// Whether `other` is this path or a descendant of it.
     pub fn contains(&self, other: &Self) -> bool {
         match &self.home {
             None => true,
@@ -211,7 +210,7 @@ impl RemotePath {
 impl FromStr for RemotePath {
     type Err = NameError;
 
-    /// Reads a path. Several slashes count as one, as everywhere.
+    /// Parses a path. Repeated slashes count as one.
     fn from_str(text: &str) -> Result<Self, NameError> {
         let below = text.strip_prefix('/').ok_or(NameError::NotAbsolute)?;
         let mut components = below.split('/').filter(|component| !component.is_empty());
@@ -227,7 +226,7 @@ impl FromStr for RemotePath {
     }
 }
 
-/// The path on one line, for people.
+/// Escapes control characters.
 impl fmt::Display for RemotePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&one_line(&self.exact()))
@@ -263,7 +262,6 @@ mod tests {
         }
     }
 
-    /// Goal: a name of an ordinary folder is taken whatever is in it, and steers nothing that shows it.
     #[test]
     fn a_name_with_control_characters_is_kept_and_shown_on_one_line() {
         let rows = [

@@ -1,7 +1,7 @@
-//! Objects and leaves: everything the directory is made of. An object is a key, a leaf what stands
-//! under it. A leaf's hash covers the hash of the leaf it replaced, so a value that comes back is
-//! not mistaken for one that never left. What the server assigns (sequence, counts, times) stays
-//! outside.
+//! Metadata objects and leaves. An object is a key, and a leaf is its value.
+//!
+//! A leaf's hash covers the hash of the leaf it replaced, which prevents ABA errors in compare-and-swap. Values that
+//! the server assigns (sequence, counts, times) are not part of a leaf.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -15,16 +15,15 @@ use crate::name::UserName;
 use crate::session::{CertificateHash, SignedCertificate};
 use crate::signing::PublicKey;
 
-/// The longest wrap of a child's keys.
+/// Maximum size of a child's wrapped keys.
 pub const WRAP_BYTES_MAX: usize = 256;
-/// Bytes of the sealed keys of a directory, and of a file or symlink.
+/// Wrap sizes for a directory, and for a file or symlink.
 pub const WRAP_BYTES: [usize; 2] = [80, 48];
-/// The most members one vault lists.
 pub const VAULT_MEMBERS_MAX: usize = 1024;
-/// The longest sealed keys of a session: a user's keyring is a few hundred bytes.
+/// Maximum size of an encrypted session. Its keys typically take a few hundred bytes.
 pub const SEALED_SESSION_BYTES_MAX: usize = 4096;
 
-/// What an object is called.
+/// The key of a metadata object.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Object {
     /// A name in a directory.
@@ -41,35 +40,33 @@ pub enum Object {
     Group(UserName),
     /// A session.
     Session(CertificateHash),
-    /// A partial version on its way to becoming one.
+    /// A partial version that is not yet committed.
     Staged(StagedKey),
-    /// The sealed keys of a session that a gateway keeps for a user in its custody.
+    /// The encrypted keys of a session in gateway custody.
     SealedSession(CertificateHash),
 }
 
-/// A name in a directory: the directory and the tag of the name.
+/// The key of a directory entry.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct EntryKey {
-    /// The directory.
     pub directory: InodeId,
     /// The keyed hash of the name.
     pub tag: NameTag,
 }
 
-/// A partial version: which file it is for, and which write it belongs to.
+/// The key of a partial version.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct StagedKey {
-    /// The file it is for; it need not exist yet.
+    /// The target file, which need not exist yet.
     pub inode: InodeId,
-    /// The write.
     pub write: WriteId,
 }
 
-/// What kind of thing an inode is. Servers see it, for the tree's rules need it.
+/// An inode's type. It is visible to servers, which enforce the tree's structure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
@@ -86,43 +83,40 @@ pub enum Kind {
     Device = 4,
 }
 
-/// Whether a name stands.
+/// Whether an entry is live or a tombstone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum EntryState {
     /// The name points at its inode.
     Live,
-    /// Tombstone: the name was removed; of a directory, with everything below.
+    /// Tombstone: the entry was removed, including a directory's contents.
     Deleted,
-    /// Tombstone: the inode went to another name.
+    /// Tombstone: the inode was renamed.
     Moved {
-        /// Where it went.
+        /// The new entry.
         to: EntryKey,
     },
 }
 
-/// A name in a directory that points at an inode.
+/// A directory entry.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct EntryLeaf {
-    /// What it points at; a tombstone keeps it.
+    /// The inode that the entry points to. Retained in tombstones.
     pub inode: InodeId,
-    /// What kind of thing that is.
     pub kind: Kind,
-    /// Whether the name stands.
     pub state: EntryState,
-    /// Hash of the sealed name that travels beside the op.
+    /// Payload hash of the encrypted name.
     pub name: Hash,
-    /// The child's keys, wrapped under the directory's; tombstones keep them.
+    /// The child's keys, wrapped with the directory's. Retained in tombstones.
     pub wrap: Vec<u8>,
-    /// The generation of the directory key the wrap was made with.
+    /// The generation of the directory key that made the wrap.
     pub generation: u32,
-    /// The log sequence up to which the mover of a subtree vouched for what is below; 0 for what
-    /// was made here.
+    /// For a moved subtree, the log sequence up to which its mover endorsed its contents; 0 if it was created here.
     pub adopted_at: u64,
 }
 
-/// The wrap in an entry that points at the root of a vault, whose key is in its access record.
+/// The placeholder wrap in the entry of a vault root, whose key is in its access record.
 pub const VAULT_ROOT_WRAP: [u8; 1] = [0];
-/// Bytes of a number before the key in the wrap of a later generation than the first.
+/// Size of the generation prefix, which wraps have from generation 2 on.
 const KEY_NUMBER_BYTES: usize = 4;
 
 impl EntryLeaf {
@@ -131,13 +125,13 @@ impl EntryLeaf {
         self.wrap == VAULT_ROOT_WRAP
     }
 
-    /// The generation of the key in the wrap. It says nothing for the root of a vault.
+    /// The generation of the wrapped key. Meaningless for a vault root.
     pub fn key_generation(&self) -> u32 {
         key_in_wrap(&self.wrap).0
     }
 }
 
-/// The generation of the key in a wrap, and the sealed key itself. Only later generations than the first are numbered.
+/// Splits a wrap into the key's generation and ciphertext. Generation 1 has no prefix.
 pub fn key_in_wrap(wrap: &[u8]) -> (u32, &[u8]) {
     let is_numbered = WRAP_BYTES.iter().any(|bytes| wrap.len() == bytes + KEY_NUMBER_BYTES);
     match wrap.split_first_chunk::<KEY_NUMBER_BYTES>() {
@@ -149,30 +143,30 @@ pub fn key_in_wrap(wrap: &[u8]) -> (u32, &[u8]) {
 /// The current version of a file's content.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct HeadLeaf {
-    /// 1 for the first, one more for each next.
+    /// The version number, starting at 1.
     pub version: u64,
-    /// The write that made it; part of the sealing context of its payload and chunks.
+    /// The write that created it; part of the encryption context of its payload and chunks.
     pub write: WriteId,
     /// The generation of the file key of the payload.
     pub generation: u32,
-    /// How many bytes a slot covers.
+    /// The slot size.
     pub class: ChunkClass,
-    /// How many slots there are.
+    /// The number of slots.
     pub slots: u64,
     /// The manifest's root.
     pub root: Root,
-    /// Hash of the sealed payload (length, time, inline content) that travels beside the op.
+    /// Payload hash of the encrypted length, time and inline content.
     pub payload: Hash,
-    /// The version this one brought back; 0 for new content.
+    /// The version that this one restores; 0 for new content.
     pub restored: u64,
 }
 
-/// Mode, times and extended attributes, sealed.
+/// An inode's encrypted mode, times and extended attributes.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct AttrsLeaf {
-    /// Hash of the sealed attributes that travel beside the op.
+    /// Payload hash of the encrypted attributes.
     pub payload: Hash,
-    /// The generation of the key they are sealed under.
+    /// The generation of the key that encrypts them.
     pub generation: u32,
 }
 
@@ -194,26 +188,24 @@ pub enum Role {
 /// One member of a vault.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct VaultMember {
-    /// Who.
     pub principal: PrincipalId,
-    /// What they may do.
     pub role: Role,
-    /// The vault's root key, sealed to the member's HPKE key.
+    /// The vault's root key, encrypted to the member's HPKE key.
     pub sealed_key: Vec<u8>,
 }
 
 /// A subtree with one access list.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct VaultLeaf {
-    /// Whose quota pays for what is below.
+    /// The home whose quota is charged.
     pub home: InodeId,
     /// The generation of the root key.
     pub epoch: u32,
-    /// What the root key must hash to, so that no member can be given another.
+    /// Commitment to the root key, which prevents key substitution.
     pub key_commitment: Hash,
     /// Members, ascending by principal.
     pub members: Vec<VaultMember>,
-    /// The former root key sealed under this one, where newcomers may read history.
+    /// The previous root key, encrypted with this one, if new members may read history.
     pub former_key: Option<Vec<u8>>,
     /// Whether members in gateway custody may be added.
     pub gateway_custody: bool,
@@ -229,7 +221,7 @@ impl VaultLeaf {
     }
 }
 
-/// Where a user's keys are opened.
+/// Where a user's keys are unlocked.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
@@ -243,39 +235,38 @@ pub enum Custody {
 /// A user.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct UserLeaf {
-    /// The random id everything else names the user by.
+    /// The user's random ID.
     pub principal: PrincipalId,
     /// Signs sessions.
     pub identity: PublicKey,
     /// Receives vault keys (X25519).
     pub hpke: [u8; 32],
-    /// The root of the user's tree.
+    /// The root of the user's home.
     pub home: InodeId,
-    /// Where the keys are opened.
     pub custody: Custody,
-    /// Hash of the sealed keyring that travels beside the op.
+    /// Payload hash of the encrypted keyring.
     pub keyring: Hash,
-    /// Counts the keyrings, so that an old one cannot be served after a change.
+    /// The keyring's revision number, which prevents rollback to an older keyring.
     pub keyring_epoch: u64,
-    /// Hash of the OPAQUE login record that travels beside the op.
+    /// Payload hash of the OPAQUE login record.
     pub login_record: Hash,
-    /// The invite the registration used; none where registration is open.
+    /// The invite used to register; `None` under open registration.
     pub invite: Option<Hash>,
 }
 
-/// A group of users. Who is in it stands in the access record of its home, whose root key is the group's own: whoever has
-/// it opens what is shared with the group.
+/// A group of users. The access record of its home lists the members. The home's root key is the group key, which
+/// decrypts everything shared with the group.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct GroupLeaf {
-    /// The random id everything else names the group by.
+    /// The group's random ID.
     pub principal: PrincipalId,
-    /// The root of the group's tree.
+    /// The root of the group's home.
     pub home: InodeId,
-    /// Who made the group, and signed for its first members.
+    /// The user who created the group and signed its first member list.
     pub founder: PrincipalId,
-    /// The key that signs for the founder.
+    /// The founder's identity key.
     pub founder_identity: PublicKey,
-    /// The invite that was used for its name; none where registration is open.
+    /// The invite used to claim its name; `None` under open registration.
     pub invite: Option<Hash>,
 }
 
@@ -284,74 +275,72 @@ pub struct GroupLeaf {
 pub struct SessionLeaf {
     /// The certificate, signed by the user's identity.
     pub certificate: SignedCertificate,
-    /// Whether the session was closed before its time.
+    /// Whether the session was closed before it expired.
     pub closed: bool,
 }
 
 /// A partial version: its pages are kept and charged, but no reader sees it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct StagedLeaf {
-    /// The directory whose vault pays and permits.
+    /// The directory whose vault authorises the write and is charged for it.
     pub directory: InodeId,
-    /// How many bytes a slot covers.
+    /// The slot size.
     pub class: ChunkClass,
-    /// Slots so far.
+    /// The number of slots staged so far.
     pub slots: u64,
-    /// The root so far.
+    /// The manifest root of the staged slots.
     pub root: Root,
 }
 
-/// The keys of a session in gateway custody, sealed under the bearer token, so that whichever gateway
-/// is shown the token can serve the session.
+/// The keys of a session in gateway custody, encrypted under the bearer token so that any gateway can serve the
+/// session.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SealedSessionLeaf {
-    /// Hash of the sealed keys that travel beside the op, at most 4 KiB.
+    /// Payload hash of the encrypted keys, which take at most 4 KiB.
     pub payload: Hash,
 }
 
-/// What stands under an object.
+/// The value of a metadata object.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Leaf {
-    /// Under [`Object::Entry`].
+    /// The value of an [`Object::Entry`].
     Entry(EntryLeaf),
-    /// Under [`Object::Head`].
+    /// The value of an [`Object::Head`].
     Head(HeadLeaf),
-    /// Under [`Object::Attrs`].
+    /// The value of an [`Object::Attrs`].
     Attrs(AttrsLeaf),
-    /// Under [`Object::Vault`].
+    /// The value of an [`Object::Vault`].
     Vault(VaultLeaf),
-    /// Under [`Object::User`].
+    /// The value of an [`Object::User`].
     User(UserLeaf),
-    /// Under [`Object::Session`].
+    /// The value of an [`Object::Session`].
     Session(SessionLeaf),
-    /// Under [`Object::Staged`].
+    /// The value of an [`Object::Staged`].
     Staged(StagedLeaf),
-    /// Under [`Object::SealedSession`].
+    /// The value of an [`Object::SealedSession`].
     SealedSession(SealedSessionLeaf),
-    /// Under [`Object::Vault`], once it is shared.
+    /// The value of an [`Object::Vault`] once it is shared.
     Access(AccessLeaf),
-    /// Under [`Object::Group`].
+    /// The value of an [`Object::Group`].
     Group(GroupLeaf),
 }
 
-/// What names one state of one object.
+/// Identifies one state of one object.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct LeafHash(Hash);
 
 impl LeafHash {
-    /// Takes a hash as the name of a leaf.
     pub const fn from_hash(hash: Hash) -> Self {
         Self(hash)
     }
 
-    /// The hash.
     pub const fn as_hash(&self) -> &Hash {
         &self.0
     }
 
-    /// What stands for a group on access lists, where a user has an identity: the hash of its leaf.
+    /// A group's leaf hash, in the form that access lists use in place of a user's identity key.
     pub const fn as_identity(&self) -> PublicKey {
         PublicKey::from_bytes(*self.0.as_bytes())
     }
@@ -365,8 +354,6 @@ impl LeafHash {
 /// A leaf together with its hash.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AnyObjectLeaf {
-    /// The leaf.
     pub leaf: Leaf,
-    /// Its hash.
     pub hash: LeafHash,
 }

@@ -1,6 +1,5 @@
-//! Ops: the changes of the directory that a principal signs. An op lists objects, the leaf each is
-//! expected to hold, and the leaf it gets: compare-and-swap, object by object. Which objects an op
-//! touches is fixed by its kind, so an op of the wrong shape does not decode.
+//! Ops: signed metadata changes. An op is a compare-and-swap on each of its objects, with the expected leaf hash and
+//! the new leaf. The op's kind fixes which objects it touches, so an op of the wrong shape does not decode.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -17,25 +16,23 @@ use crate::session::CertificateHash;
 use crate::signing::{PublicKey, Signature};
 use crate::time::LogTime;
 
-/// One object's change.
+/// A compare-and-swap on one object.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Change<K, L> {
-    /// Which object.
     pub key: K,
-    /// The hash of the leaf it must hold now; none where there must be nothing.
+    /// The expected hash of the current leaf; `None` if the object must not exist.
     pub expected: Option<LeafHash>,
-    /// The leaf it gets.
+    /// The new leaf.
     pub leaf: L,
 }
 
-/// A change of any object, for code that treats all alike.
+/// A type-erased [`Change`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AnyChange {
-    /// Which object.
     pub object: Object,
-    /// The hash of the leaf it must hold now.
+    /// The expected hash of the current leaf.
     pub expected: Option<LeafHash>,
-    /// The leaf it gets.
+    /// The new leaf.
     pub leaf: Leaf,
 }
 
@@ -46,7 +43,7 @@ impl AnyChange {
     }
 }
 
-/// Where a version's slots come from: the manifest the changed slots are put into.
+/// The manifest to which a version's changed slots are applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Base {
     /// An empty manifest.
@@ -57,160 +54,145 @@ pub enum Base {
     Staged,
 }
 
-/// A head's change with what it takes to check it.
+/// A change of a head, with the data needed to validate it.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct HeadChange {
-    /// The change.
     pub change: Change<InodeId, HeadLeaf>,
-    /// What the changed slots are put into.
+    /// The manifest to which the changed slots are applied.
     pub base: Base,
-    /// The smallest keep-until of the receipts of new chunks; refused once log time has passed it.
+    /// The earliest expiry among the receipts of new chunks. The op is rejected after this log time.
     pub receipts_until: Option<LogTime>,
 }
 
-/// One signed change of the directory.
+/// One signed metadata change.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Op {
-    /// A new user with the home's root. Signed by the identity it brings.
+    /// Creates a user and their home. Signed by the new identity.
     Register {
-        /// The user.
         user: Change<UserName, UserLeaf>,
         /// The home's vault.
         vault: Change<InodeId, VaultLeaf>,
         /// The attributes of the home's root.
         attrs: Change<InodeId, AttrsLeaf>,
     },
-    /// New keyring and login record: a changed password. Identity, home and id stay.
+    /// Replaces the keyring and login record, as in a password change. The identity, home and ID are unchanged.
     UpdateUser {
-        /// The user.
         user: Change<UserName, UserLeaf>,
     },
     /// A new session. Signed by the identity.
     OpenSession {
-        /// The session.
         session: Change<CertificateHash, SessionLeaf>,
     },
-    /// The end of a session before its time.
+    /// Closes a session before it expires.
     CloseSession {
-        /// The session.
         session: Change<CertificateHash, SessionLeaf>,
     },
-    /// A new file, directory or symlink under a name that is free. What a tombstone of that name
-    /// pointed at goes to the trash.
+    /// Creates a file, directory or symlink under an unused name. If the name has a tombstone, its inode moves to the
+    /// trash.
     Create {
-        /// The name.
         entry: Change<EntryKey, EntryLeaf>,
         /// Mode, times and attributes.
         attrs: Change<InodeId, AttrsLeaf>,
         /// The first version; none for a directory.
         head: Option<HeadChange>,
     },
-    /// A new version, with new attributes or the ones there are.
+    /// Commits a new version, optionally with new attributes.
     Commit {
-        /// The version.
         head: HeadChange,
-        /// The attributes.
         attrs: Option<Change<InodeId, AttrsLeaf>>,
     },
-    /// Part of a large change, kept until a version of the same write takes it up.
+    /// Stages part of a large change until a version of the same write commits it.
     Stage {
         /// The partial version.
         staged: Change<StagedKey, StagedLeaf>,
-        /// What the changed slots are put into: an empty manifest or a version for the first part,
-        /// the partial version itself for each next.
+        /// The manifest to which the changed slots are applied: empty or a version for the first part, then the partial
+        /// version itself.
         base: Base,
-        /// The smallest keep-until of the receipts of new chunks.
+        /// The earliest expiry among the receipts of new chunks.
         receipts_until: Option<LogTime>,
     },
     /// New mode, times or attributes.
     SetAttrs {
-        /// The attributes.
         attrs: Change<InodeId, AttrsLeaf>,
     },
-    /// An inode goes from one name to another; what the other name pointed at goes to the trash.
+    /// Renames an inode. An existing inode at the destination moves to the trash.
     Rename {
-        /// The name it leaves, as a `Moved` tombstone.
+        /// The source entry, as a `Moved` tombstone.
         from: Change<EntryKey, EntryLeaf>,
-        /// The name it gets.
+        /// The destination entry.
         to: Change<EntryKey, EntryLeaf>,
     },
-    /// A name becomes a tombstone. Of a directory, everything below goes with it, unless it was
-    /// asked to be empty.
+    /// Replaces an entry with a tombstone. Removes a directory recursively unless `only_empty` is set.
     Remove {
-        /// The name.
         entry: Change<EntryKey, EntryLeaf>,
-        /// Refuse a directory that has content.
+        /// Reject a non-empty directory.
         only_empty: bool,
     },
-    /// A removed or replaced inode gets a name again.
+    /// Restores a removed or replaced inode.
     Undelete {
-        /// The name; free, or the tombstone of that very inode.
+        /// An unused name, or the tombstone of the same inode.
         entry: Change<EntryKey, EntryLeaf>,
     },
-    /// A session of a user in gateway custody leaves its sealed keys with the cluster. Signed by the
-    /// session itself. Since core version 2.
+    /// Stores the encrypted keys of a session in gateway custody. Signed by that session. Since core version 2.
     SealSession {
-        /// The sealed keys.
         sealed: Change<CertificateHash, SealedSessionLeaf>,
     },
-    /// Nothing changes; but where the file has another current version than this, the next op of the bundle is
-    /// refused with it. Since core version 5.
+    /// A precondition: if the file's head differs, this op and the next one in the bundle are rejected. Since core
+    /// version 5.
     Require {
-        /// The file.
         inode: InodeId,
-        /// The leaf of its current version.
+        /// The expected hash of its head.
         head: LeafHash,
     },
-    /// A file or directory gets an access list of its own, or another one. Since core version 6, like all that follow.
+    /// Creates or replaces the access list of a file or directory. Since core version 6, like all that follow.
     Share {
         /// The access record.
         vault: Change<InodeId, AccessLeaf>,
-        /// The first time: the name that leads to it, which holds its key no more.
+        /// When first shared: its entry, with the wrapped key removed.
         entry: Option<Change<EntryKey, EntryLeaf>>,
     },
-    /// A vault gets a new root key, because somebody has lost access who knows the old one.
+    /// Rotates a vault's root key after a user who knows it has lost access.
     Rekey {
         /// The access record, with the same members.
         vault: Change<InodeId, AccessLeaf>,
     },
-    /// The same for a file or directory in a vault.
+    /// Rotates the key of a file or directory inside a vault.
     Renew {
-        /// The name that leads to it.
+        /// Its entry, with the new wrap.
         entry: Change<EntryKey, EntryLeaf>,
-        /// Its key so far, sealed under the new one.
+        /// The previous key, encrypted with the new one.
         former: FormerKey,
     },
-    /// A rename, or an undelete, that also gives a new key: into another vault, or out of reach of who has lost access.
+    /// A rename or undelete that also rotates the key, because it enters another vault or a revoked user knows the key.
     Move {
-        /// The name it leaves; none if it has lost its last one.
+        /// The source entry; `None` for an undelete.
         from: Option<Change<EntryKey, EntryLeaf>>,
-        /// The name it gets.
+        /// The destination entry.
         to: Change<EntryKey, EntryLeaf>,
-        /// Its key so far, sealed under the new one; none for the root of a vault.
+        /// The previous key, encrypted with the new one; `None` for a vault root.
         former: Option<FormerKey>,
     },
     /// A new group with its home. The author is its first member.
     CreateGroup {
-        /// The group.
         group: Change<UserName, GroupLeaf>,
         /// The access record of its home, which lists the members.
         vault: Change<InodeId, AccessLeaf>,
         /// The attributes of the home's root.
         attrs: Change<InodeId, AttrsLeaf>,
     },
-    /// All sessions of the author end that were opened before. Signed by the identity.
+    /// Ends all of the author's existing sessions. Signed by the identity.
     EndSessions,
-    /// A user gets new keys, because somebody else may know the old ones. Signed by the identity so far. All sessions end, and
-    /// the keys of what the user has access to are renewed by whoever writes there next.
+    /// Rotates a user's keys after a possible compromise. Signed by the outgoing identity. Ends all sessions; the next
+    /// writer rotates the keys of anything that the user can access.
     RenewUser {
         /// The user, with a new identity.
         user: Change<UserName, UserLeaf>,
         /// The home's vault, under a new root key.
         vault: Change<InodeId, VaultLeaf>,
-        /// The new identity's word for the record ([`renewal_bytes`]).
+        /// The new identity's signature over [`renewal_bytes`].
         consent: Signature,
     },
-    /// The author has fetched something that is published. It counts once for each user. Since core version 7.
+    /// Records a download of a published item, once per user. Since core version 7.
     CountDownload {
         /// The file or directory.
         inode: InodeId,
@@ -223,16 +205,14 @@ pub enum Op {
     },
     /// Sets the retention rule of a directory. Signed by the identity. Since core version 9, like all that follow.
     SetRetention {
-        /// The directory.
         directory: InodeId,
         /// None: the rule of the enclosing directory applies.
         rule: Option<RetentionRule>,
     },
     /// Schedules the removal of the history that exists now, for when the hold has passed. Signed by the identity.
     RequestPurge {
-        /// Whose history.
+        /// The item whose history is purged.
         target: PurgeTarget,
-        /// Which parts of it.
         parts: PurgeParts,
     },
     /// Cancels all purge requests for a target.
@@ -242,13 +222,13 @@ pub enum Op {
     },
 }
 
-/// What a new identity signs, so that it cannot be given to a user who does not have it.
+/// The bytes that a new identity signs as proof of possession.
 pub fn renewal_bytes(former: &PublicKey, user: &UserLeaf) -> Vec<u8> {
     encode(&(former, user))
 }
 
 impl Op {
-    /// The changes of the op, in the order their leaves count.
+    /// The op's changes, in canonical order.
     pub fn changes(&self) -> Vec<AnyChange> {
         match self {
             Self::Register { user, vault, attrs } => {
@@ -335,7 +315,7 @@ impl Op {
         }
     }
 
-    /// All names that [`Self::verb`] gives.
+    /// Every value of [`Self::verb`].
     pub const VERBS: [&str; 25] = [
         "cancel_purge",
         "close_session",
@@ -452,14 +432,14 @@ fn of_group(change: &Change<UserName, GroupLeaf>) -> AnyChange {
     }
 }
 
-/// What applying an op has cost.
+/// The result of a successfully applied op.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Outcome {
     /// Bytes charged to the home by this op.
     pub charged_bytes: u64,
 }
 
-/// The rule of its kind that a change breaks. The numbers are part of the log format.
+/// The validation rule that an op violates. The variant numbers are part of the log format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum Rule {
     #[error("a new user replaces nothing")]
@@ -535,7 +515,7 @@ pub enum Rule {
 }
 
 impl Rule {
-    /// All of them, by their numbers.
+    /// All rules, in variant order.
     pub const ALL: [Self; 35] = [
         Self::UserIsNew,
         Self::FirstEpoch,
@@ -575,14 +555,13 @@ impl Rule {
     ];
 }
 
-/// Why an op was refused. The numbers are part of the log format.
+/// Why an op was rejected. The variant numbers are part of the log format.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize, thiserror::Error)]
 pub enum Rejection {
     #[error("{object:?} changed in the meantime")]
     Conflict {
-        /// Which object.
         object: Object,
-        /// What it holds.
+        /// The hash of its current leaf.
         current: Option<LeafHash>,
     },
     #[error("the file or directory does not exist")]

@@ -1,5 +1,5 @@
-//! Orders: what administrators decide for the whole cluster beyond who belongs to it. They count up, so
-//! that an old one cannot be given again.
+//! Orders: signed administrative changes other than membership, such as quotas and retention. They are numbered to
+//! prevent replay.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -10,18 +10,16 @@ use crate::retention::RetentionRule;
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 use crate::time::LogTime;
 
-/// One order.
+/// A numbered administrative change.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Order {
-    /// 1 for the first, one more for each next.
+    /// Consecutive, starting at 1.
     pub number: u64,
-    /// What is ordered.
     pub what: Decision,
 }
 
 impl Order {
-    /// Signs the order as administrators: the bytes and signatures of a
-    /// [`crate::log::SystemOp::Order`].
+    /// Signs the order. Returns the bytes and signatures of a [`crate::log::SystemOp::Order`].
     pub fn sign(
         &self,
         cluster: &ClusterId,
@@ -35,33 +33,30 @@ impl Order {
     }
 }
 
-/// What an order says.
+/// The change that an order makes.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub enum Decision {
-    /// What was deleted longer ago than this is removed for good.
+    /// Sets the retention period, after which deleted items are purged.
     Retention {
         /// Milliseconds of log time.
         ms: u64,
     },
-    /// How many bytes a home may use.
+    /// Sets a home's quota, or the default quota.
     Quota {
-        /// The home's root; none for all homes that have no quota of their own.
+        /// The home's root; `None` for the default.
         home: Option<InodeId>,
-        /// The bytes; none lifts the limit, or takes the home's own one away.
+        /// The limit. `None` removes the default limit, or the home's override.
         bytes: Option<u64>,
     },
-    /// Somebody may register.
+    /// Allows one user to register.
     Invite {
-        /// The payload hash of the invite's secret, which the newcomer sends along.
+        /// The payload hash of the invite's secret, which the new user presents.
         invite: Hash,
-        /// Until when.
         expires: LogTime,
     },
-    /// A user may not act, or may again. It ends all sessions of the user. Since core version 6.
+    /// Suspends or reinstates a user, and ends all their sessions. Since core version 6.
     Suspend {
-        /// The user.
         principal: PrincipalId,
-        /// Whether the user is suspended from now on.
         suspended: bool,
     },
     /// How long a purge request or a changed retention rule waits before it takes effect. Since core version 9.
@@ -80,5 +75,5 @@ pub enum Decision {
 pub const INVITE_SECRET_BYTES_MIN: usize = 16;
 /// The longest secret of an invite.
 pub const INVITE_SECRET_BYTES_MAX: usize = 64;
-/// What retention is where no order has said anything: 30 days.
+/// The default retention period: 30 days.
 pub const RETENTION_MS: u64 = 30 * 24 * 60 * 60 * 1000;

@@ -1,10 +1,10 @@
-//! How far the log has come, on a member's word: what a client remembers, so that nobody can show it an older state.
+//! Signed log positions, which clients store to detect rollback.
 //!
 //! ```text
 //! position = borsh { member: u64, revision: u64, signature: [u8; 64] }
 //! ```
 //!
-//! The signature is over the first two, in the domain `coffer/v1/sign/position`.
+//! The signature covers the first two fields, in the domain `coffer/v1/sign/position`.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -12,10 +12,10 @@ use crate::encoding::encode;
 use crate::id::{ClusterId, MemberId};
 use crate::signing::{BadSignature, Domain, PublicKey, Signature, Signer};
 
-/// A member's signed word that the log has come to a revision.
+/// A member's signed statement that the log has reached a revision.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Position {
-    /// Who says so.
+    /// The signer.
     pub member: MemberId,
     /// The log sequence.
     pub revision: u64,

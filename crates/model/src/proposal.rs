@@ -1,13 +1,12 @@
-//! Proposals: a descriptor or an order on its way from one administrator to the next, until enough of
-//! them have signed it. Nothing in a proposal counts by itself: members look at the record and its
-//! signatures alone.
+//! Proposals: files in which a descriptor or order collects administrators' signatures until it has a quorum. The file
+//! itself has no authority: members check only the record and its signatures.
 //!
-//! The file, version 1 (specified in `docs/formats/proposals.md`):
+//! Format version 1 (see `docs/formats/proposals.md`):
 //!
 //! ```text
-//!   0  magic    8  "COFFERPR"
-//!   8  version  2  1, little-endian
-//!  10  the encoding of the rest: cluster, record, user, signatures
+//!     0  magic    8  "COFFERPR"
+//!     8  version  2  1, little-endian
+//!    10  the encoding of the rest: cluster, record, user, signatures
 //! ```
 
 use borsh::{BorshDeserialize, BorshSerialize};
@@ -22,9 +21,9 @@ use crate::signing::{Domain, PublicKey, Signature, Signer};
 const MAGIC: &[u8; 8] = b"COFFERPR";
 const VERSION: u16 = 1;
 const HEAD_BYTES: usize = MAGIC.len() + 2;
-/// The longest proposal that is read: a descriptor of some thousand nodes with all its signatures.
+/// Maximum file size: enough for a fully signed descriptor of several thousand nodes.
 pub const PROPOSAL_BYTES_MAX: usize = 1 << 20;
-/// The most signatures of one proposal, as many as members take.
+/// Maximum number of signatures. Members enforce the same limit.
 pub const SIGNATURES_MAX: usize = 64;
 
 /// The record that is proposed, as the exact bytes that are signed.
@@ -56,7 +55,7 @@ impl Record {
 pub struct Proposal {
     cluster: ClusterId,
     record: Record,
-    /// Whose home an order names. Not signed; whoever reads the proposal has to ask the cluster.
+    /// The user that an order refers to. Unsigned: readers must confirm it with the cluster.
     user: Option<String>,
     signatures: Vec<(PublicKey, Signature)>,
 }
@@ -66,41 +65,37 @@ pub struct Proposal {
 pub enum Proposed {
     /// The next descriptor.
     Descriptor(Box<Descriptor>),
-    /// The next order, and whose home it names, as whoever made the proposal says.
+    /// The next order, and the unverified name of the user it refers to.
     Order {
-        /// The order.
         order: Order,
-        /// The user.
         user: Option<UserName>,
     },
 }
 
-/// What a cluster has now: what a proposal has to follow.
+/// The current cluster state, against which a proposal is validated.
 #[derive(Clone, Copy, Debug)]
 pub struct Present<'a> {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The descriptor in force.
     pub descriptor: &'a Descriptor,
     /// The number of the last order.
     pub order_number: u64,
 }
 
-/// A proposal that follows what a cluster has now.
+/// The result of validating a proposal.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Review {
-    /// What it would change.
+    /// The proposed change.
     pub proposed: Proposed,
     /// The administrators who have signed it.
     pub signed_by: Vec<PublicKey>,
-    /// Who has signed it and is no administrator, or not any more: these do not count.
+    /// Signers who are not current administrators. Their signatures are ignored.
     pub not_counted: Vec<PublicKey>,
     /// How many administrators have to sign it.
     pub quorum: u8,
 }
 
 impl Review {
-    /// How many signatures are still lacking.
+    /// The number of signatures still needed.
     pub fn lacking(&self) -> usize {
         usize::from(self.quorum).saturating_sub(self.signed_by.len())
     }
@@ -119,9 +114,9 @@ pub enum ProposalError {
     Malformed(#[from] Malformed),
     #[error("the proposal is for cluster {found}, not for {expected}")]
     OtherCluster {
-        /// The cluster that was asked.
+        /// The current cluster.
         expected: ClusterId,
-        /// The cluster it is for.
+        /// The proposal's cluster.
         found: ClusterId,
     },
     #[error("the proposal has already been applied")]
@@ -130,37 +125,32 @@ pub enum ProposalError {
         "the proposal is stale: it would create {what} {number}, but the current one is {now}; create a new proposal"
     )]
     Stale {
-        /// Descriptor or order.
+        /// `descriptor` or `order`.
         what: &'static str,
-        /// Its number.
+        /// The proposed number.
         number: u64,
-        /// The number in force.
+        /// The current number.
         now: u64,
     },
     #[error("the cluster would reject this proposal: {0}")]
     Refused(&'static str),
     #[error("administrator {key} has already signed; a different administrator must sign")]
     SignedAlready {
-        /// The key.
         key: PublicKey,
     },
     #[error("{key} is not an administrator key of this cluster")]
     NotAnAdministrator {
-        /// The key.
         key: PublicKey,
     },
     #[error("the signature of {key} does not match this proposal")]
     OtherBytes {
-        /// The key.
         key: PublicKey,
     },
     #[error(
         "{signed} of {quorum} administrators have signed; collect the remaining signatures first"
     )]
     TooFew {
-        /// How many have.
         signed: usize,
-        /// How many have to.
         quorum: u8,
     },
     #[error("a proposal can have at most {SIGNATURES_MAX} signatures")]
@@ -174,13 +164,13 @@ impl Proposal {
         Self { cluster, record, user: None, signatures: Vec::new() }
     }
 
-    /// Proposes an order; `user` says whose home it names.
+    /// Proposes an order. `user` names the user that it refers to.
     pub fn of_order(cluster: ClusterId, order: &Order, user: Option<&UserName>) -> Self {
         let user = user.map(|user| user.as_str().to_owned());
         Self { cluster, record: Record::Order(encode(order)), user, signatures: Vec::new() }
     }
 
-    /// The file's bytes.
+    /// Encodes the proposal file.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend_from_slice(&VERSION.to_le_bytes());
@@ -188,7 +178,7 @@ impl Proposal {
         bytes
     }
 
-    /// Reads a file. Nothing is believed yet: [`Self::review`] says what it comes to.
+    /// Decodes a proposal file. Call [`Self::review`] to validate it.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, ProposalError> {
         if bytes.len() > PROPOSAL_BYTES_MAX {
             return Err(ProposalError::NotAProposal("the file is too large"));
@@ -210,7 +200,7 @@ impl Proposal {
         Ok(proposal)
     }
 
-    /// Compares the proposal with what the cluster has now, and checks every signature in it.
+    /// Validates the proposal against the current cluster state, and checks every signature.
     pub fn review(&self, present: Present<'_>) -> Result<Review, ProposalError> {
         if self.cluster != present.cluster {
             let (expected, found) = (present.cluster, self.cluster);
@@ -269,7 +259,7 @@ impl Proposal {
         }
     }
 
-    /// Adds an administrator's signature, and says what the proposal comes to with it.
+    /// Adds an administrator's signature and returns the updated review.
     pub fn sign(
         &mut self,
         present: Present<'_>,
@@ -293,7 +283,7 @@ impl Proposal {
         Ok(review)
     }
 
-    /// The record and its signatures, if enough administrators have signed it.
+    /// Returns the record and its valid signatures. Fails without a quorum.
     pub fn enough(&self, present: Present<'_>) -> Result<Signed, ProposalError> {
         let review = self.review(present)?;
         if review.lacking() > 0 || review.signed_by.is_empty() {
@@ -311,7 +301,7 @@ impl Proposal {
     }
 }
 
-/// A record with enough signatures, as members take it.
+/// A record with a quorum of signatures, ready to submit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Signed {
     /// The next descriptor.

@@ -1,5 +1,5 @@
-//! Receipts: a storage node's signed promise that it holds a shard durably, and keeps it at least
-//! until a log time. One signature per flush covers the Merkle root of all shards in it.
+//! Receipts: a storage node's signed promise that it has stored a shard durably and will keep it until a given log
+//! time. One signature per flush covers the Merkle root of all its shards.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -10,37 +10,35 @@ use crate::merkle::{TreeHash, leaf_hash, verify_inclusion};
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 use crate::time::LogTime;
 
-/// The most shards one signature covers.
+/// Maximum number of shards under one signature.
 pub const RECEIPT_LEAVES_MAX: usize = 4096;
 
 /// One shard in a flush.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Held {
-    /// Which shard.
     pub shard: ShardKey,
-    /// Its sealed length in bytes.
+    /// The ciphertext length in bytes.
     pub length: u32,
-    /// Until when the node keeps it even if no commit names it.
+    /// The node keeps the shard until this time, even if no commit references it.
     pub keep_until: LogTime,
 }
 
 /// What a node signs once per flush.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Flush {
-    /// The node.
     pub node: NodeId,
-    /// The root over the encodings of all [`Held`] of the flush.
+    /// The Merkle root over the encoded [`Held`] records of the flush.
     pub root: TreeHash,
-    /// How many there are.
+    /// The number of records.
     pub size: u64,
 }
 
 /// The proof that one shard is in a signed flush.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Receipt {
-    /// What is promised.
+    /// The shard and its expiry.
     pub held: Held,
-    /// Where its leaf stands.
+    /// The index of its leaf in the flush.
     pub index: u64,
     /// The path from the leaf to the root.
     pub path: Vec<TreeHash>,
@@ -50,7 +48,7 @@ pub struct Receipt {
     pub signature: Signature,
 }
 
-/// Why a receipt was refused.
+/// Why a receipt is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReceiptError {
     #[error(transparent)]
@@ -74,8 +72,7 @@ impl Held {
 }
 
 impl Receipt {
-    /// Checks a receipt as it travels. `node_key` gives the key of a storage node, if the
-    /// descriptor names it.
+    /// Decodes and verifies a receipt. `node_key` looks up a storage node's key in the descriptor.
     pub fn verify(
         bytes: &[u8],
         cluster: &ClusterId,

@@ -18,7 +18,7 @@ const MAGIC: &[u8; 4] = b"RCVR";
 /// released.
 pub const RETENTION_SUSPENDED_MS: u64 = 365_000 * 24 * 60 * 60 * 1000;
 
-/// What a recovery descriptor says about the restored state.
+/// The restored state that a recovery descriptor accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, borsh::BorshSerialize, borsh::BorshDeserialize)]
 pub struct Recovery {
     /// Chosen by the restore.
@@ -62,7 +62,8 @@ impl Recovery {
     }
 }
 
-/// What the restore prints and the administrator types, so that no gateway can have another member or state accepted.
+/// The code that a restore prints and the administrator types, so that a gateway cannot substitute another member or
+/// state.
 pub fn restore_code(cluster: &ClusterId, member: &Member, recovery: &Recovery) -> String {
     let hash = Hash::of("coffer/v1/restore-code", &encode(&(cluster, member, recovery.nonce())))
         .to_string();

@@ -1,4 +1,4 @@
-//! Retention rules and purge requests: what the owner of a home decides about its history.
+//! Retention rules and purge requests, with which the owner of a home controls its history.
 
 use std::fmt;
 use std::str::FromStr;
@@ -123,12 +123,12 @@ impl fmt::Display for RetentionRule {
     }
 }
 
-/// Whose history a purge removes.
+/// The item whose history a purge removes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct PurgeTarget {
     /// A directory.
     pub directory: InodeId,
-    /// A name in it: everything that has this name or was deleted under it. None: the whole directory.
+    /// Limits the purge to current and deleted items with this name. `None` selects the whole directory.
     pub tag: Option<NameTag>,
 }
 

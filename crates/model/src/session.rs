@@ -1,5 +1,5 @@
-//! Sessions: a short-lived signing key that a user's identity vouches for, and the proof, sent with
-//! every call, that the caller holds it.
+//! Sessions: a short-lived signing key certified by a user's identity, and the proof of possession sent with every
+//! call.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -13,68 +13,63 @@ use crate::time::LogTime;
 pub const SESSION_MS_MAX: u64 = 12 * 3600 * 1000;
 /// The longest a proof of a session may be valid: 60 seconds.
 pub const PROOF_MS_MAX: u64 = 60 * 1000;
-/// How far a process's clock may be ahead of or behind the one that set an expiry.
+/// The tolerated clock skew when checking an expiry.
 pub const CLOCK_SKEW_MS_MAX: u64 = 120 * 1000;
 /// The name of the header that carries a [`SessionProof`]; `-bin` makes gRPC encode it.
 pub const PROOF_HEADER: &str = "coffer-session-bin";
 
-/// What a session may do. One value so far; a narrower scope gets a number of its own.
+/// A session's permissions. Narrower scopes would be new variants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 #[borsh(use_discriminant = true)]
 #[repr(u8)]
 pub enum Scope {
-    /// Whatever the principal may.
+    /// All permissions of the principal.
     Full = 0,
 }
 
-/// A user's identity vouches for a session key. The certificate is itself an op in the log.
+/// Certifies a session key for a user. Certificates are recorded in the log.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Certificate {
     /// The suite of the signature over it.
     pub suite: u16,
-    /// The cluster it is for.
     pub cluster: ClusterId,
-    /// Whose session it is.
+    /// The session's user.
     pub principal: PrincipalId,
     /// The session's public key.
     pub key: PublicKey,
     /// What the session may do.
     pub scope: Scope,
-    /// From when on it counts.
+    /// The start of validity.
     pub issued: LogTime,
-    /// Until when it counts, at most [`SESSION_MS_MAX`] later.
+    /// The end of validity, at most [`SESSION_MS_MAX`] after `issued`.
     pub expires: LogTime,
 }
 
 /// A [`Certificate`] with the signature of the user's identity.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SignedCertificate {
-    /// What is certified.
     pub certificate: Certificate,
-    /// By the identity key, over the certificate's encoding.
+    /// The identity key's signature over the certificate's encoding.
     pub signature: Signature,
 }
 
-/// What names a certificate: the hash of its encoding.
+/// Identifies a certificate: the hash of its encoding.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, BorshSerialize, BorshDeserialize,
 )]
 pub struct CertificateHash(Hash);
 
 impl CertificateHash {
-    /// Takes a hash as the name of a certificate.
     pub const fn from_hash(hash: Hash) -> Self {
         Self(hash)
     }
 
-    /// The hash.
     pub const fn as_hash(&self) -> &Hash {
         &self.0
     }
 }
 
 impl Certificate {
-    /// The hash that names this certificate.
     pub fn hash(&self) -> CertificateHash {
         CertificateHash(Hash::of("coffer/v1/session-certificate", &encode(self)))
     }
@@ -87,14 +82,14 @@ impl Certificate {
 }
 
 impl SignedCertificate {
-    /// Checks the signature against the identity the user record names.
+    /// Checks the signature against the identity in the user record.
     pub fn verify(&self, identity: &PublicKey) -> Result<(), BadSignature> {
         let bytes = encode(&self.certificate);
         identity.verify(Domain::Session, &self.certificate.cluster, &bytes, &self.signature)
     }
 }
 
-/// What a caller sends with every call: "I hold this session's key, now, for this cluster".
+/// Short-lived proof that a caller holds a session key, sent with every call.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct SessionProof {
     /// The cluster the call is meant for.
@@ -103,14 +98,14 @@ pub struct SessionProof {
     pub certificate: CertificateHash,
     /// The session's public key.
     pub key: PublicKey,
-    /// Until when the proof counts, by the caller's clock, at most [`PROOF_MS_MAX`] ahead.
+    /// Expiry by the caller's clock, at most [`PROOF_MS_MAX`] ahead.
     pub expires_unix_ms: u64,
 }
 
-/// The fact of such a refusal that says what the server's clock said, in milliseconds since the Unix epoch.
+/// The error metadata key for the server's clock, in milliseconds since the Unix epoch.
 pub const SERVER_TIME: &str = "server_unix_ms";
 
-/// Why a proof was refused.
+/// Why a session proof was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProofError {
     #[error(transparent)]
@@ -123,13 +118,13 @@ pub enum ProofError {
         "the session proof is outside the allowed time window; check the client and server clocks"
     )]
     Expired {
-        /// What the clock of who checks it says.
+        /// The verifier's clock.
         now_unix_ms: u64,
     },
 }
 
 impl ProofError {
-    /// What a server adds to it: how late it is, where that is what is wrong.
+    /// Error metadata for the response: the server's time, if the proof has expired.
     pub fn facts(&self) -> Vec<(&'static str, String)> {
         match self {
             Self::Expired { now_unix_ms } => vec![(SERVER_TIME, now_unix_ms.to_string())],
@@ -146,8 +141,7 @@ impl SessionProof {
         encode(&(bytes, signature))
     }
 
-    /// Checks a header's value. Whether the session exists and still counts is for whoever knows
-    /// the sessions to say.
+    /// Verifies a header value. The caller must check that the session exists and is still open.
     pub fn verify(
         header: &[u8],
         cluster: &ClusterId,

@@ -1,35 +1,35 @@
-//! A storage node's share: the word of a node that it holds what a layout gives it, and the word of a
-//! member that a node need not keep what it holds.
+//! Signed statements about a storage node's share of the data: the node's proof that it holds its assigned chunks, and
+//! a member's release of chunks for garbage collection.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
 use crate::id::{ChunkId, MemberId, NodeId};
 use crate::time::LogTime;
 
-/// The most chunks one release names.
+/// Maximum number of chunks in one release.
 pub const RELEASE_CHUNKS_MAX: usize = 4096;
 
-/// A node has compared all its partitions with the rows, and has read back everything it had to fetch.
+/// States that a node has reconciled all its partitions with the chunk rows, and has read back every chunk that it had
+/// to fetch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct ShareProof {
-    /// The node.
     pub node: NodeId,
-    /// The version of the layout it compared with.
+    /// The layout version used for reconciliation.
     pub layout: u64,
-    /// It holds every chunk of its partitions whose row stands at this feed position or before.
+    /// The node holds every chunk of its partitions up to and including this feed position.
     pub position: u64,
 }
 
-/// A member's word: at a log time it knew no commit that needs these chunks at this node. Either no row
-/// names them, or no layout that is not retired gives them to the node, and every node that should have
-/// them has proven a position behind their rows.
+/// A member's statement that, at a given log time, a node need not keep these chunks. Either no row references them, or
+/// no active layout assigns them to the node and all assigned nodes have proven a feed position that includes their
+/// rows.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Release {
-    /// Who says so.
+    /// The signer.
     pub member: MemberId,
-    /// To whom.
+    /// The node that may delete the chunks.
     pub node: NodeId,
-    /// The member's log time. A node that promised to keep a chunk until a later time keeps it.
+    /// The member's log time. The node still keeps chunks whose receipts expire later.
     pub time: LogTime,
     /// The chunks, ascending.
     pub chunks: Vec<ChunkId>,

@@ -27,28 +27,28 @@ pub enum Domain {
     Layout,
     /// A member's reading of its clock.
     ClockReading,
-    /// A member's word on how far the log has come.
+    /// A member's statement of its log position.
     Position,
     /// A storage node's address and capacity.
     NodeReport,
     /// An administrator's order: quota, retention, invite.
     Order,
-    /// A storage node's word that it holds its share of a layout.
+    /// A storage node's statement that it holds its share of a layout.
     ShareProof,
-    /// A member's word that a node need not keep chunks.
+    /// A member's permission for a node to delete chunks.
     Release,
     /// A message between processes of the cluster, bound to its sender.
     Process,
     /// A descriptor in which a lost volume is replaced, signed by the join token and by members.
     Replacement,
-    /// A process's application for a certificate, signed by its own key and by the join token. There may be
-    /// no cluster yet: the cluster id is zero.
+    /// A server's certificate request, signed by its own key and by the join token. The cluster may not exist yet, so
+    /// the cluster ID is zero.
     Enrolment,
-    /// A user's new identity, for the record that puts it in the place of the former one.
+    /// A new identity's signature on the user record that installs it.
     Renewal,
-    /// An administrator's question for lines of the audit log.
+    /// An administrator's audit log query.
     EventQuery,
-    /// An administrator's question for the users of the cluster.
+    /// An administrator's query for the list of users.
     UserQuery,
     /// An administrator's request about findings or decoys.
     AlertRequest,
@@ -105,27 +105,25 @@ pub fn signed_bytes(domain: Domain, cluster: &ClusterId, bytes: &[u8]) -> Vec<u8
     message
 }
 
-/// A signature that does not belong to these bytes, this key and this purpose.
+/// A signature is invalid for the message, key or domain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the signature does not verify")]
 pub struct BadSignature;
 
-/// An Ed25519 public key, as 32 bytes; whether it is a point is found out when it is used.
+/// An Ed25519 public key. It is validated as a curve point on use, not on construction.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, BorshSerialize, BorshDeserialize)]
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// Takes 32 bytes as a public key.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the key.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// Whether any signature at all can verify under this key: a mistyped one is often no key.
+    /// Whether the key is a valid point that is not of small order. Catches many mistyped keys.
     pub fn is_usable(&self) -> bool {
         VerifyingKey::from_bytes(&self.0).is_ok_and(|key| !key.is_weak())
     }
@@ -169,12 +167,10 @@ impl fmt::Display for PublicKey {
 pub struct Signature([u8; 64]);
 
 impl Signature {
-    /// Takes 64 bytes as a signature.
     pub const fn from_bytes(bytes: [u8; 64]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes of the signature.
     pub const fn as_bytes(&self) -> &[u8; 64] {
         &self.0
     }
@@ -186,16 +182,14 @@ impl fmt::Debug for Signature {
     }
 }
 
-/// Whoever holds a secret key: a session at an edge, or a process's identity. The key itself never
-/// comes into this crate.
+/// The holder of a secret key, such as a client session or a server identity. Secret keys never enter this crate.
 pub trait Signer {
-    /// The public half.
     fn public_key(&self) -> PublicKey;
     /// Signs `bytes` for one purpose in one cluster (see [`signed_bytes`]).
     fn sign(&self, domain: Domain, cluster: &ClusterId, bytes: &[u8]) -> Signature;
 }
 
-/// A message whose signature was checked. Only this crate's `verify` functions make one.
+/// A message whose signature was verified. Only this crate's `verify` functions construct one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Verified<T>(T);
 
@@ -204,7 +198,6 @@ impl<T> Verified<T> {
         Self(message)
     }
 
-    /// Takes the message out.
     pub fn into_inner(self) -> T {
         self.0
     }

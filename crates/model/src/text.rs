@@ -1,20 +1,21 @@
-//! Text that others wrote, shown as text: nothing in it steers a terminal, ends a line or turns the direction of writing.
+//! Escapes untrusted text for display, so that it cannot control a terminal, break a line or change the writing
+//! direction.
 
 use std::borrow::Cow;
 use std::fmt::Write as _;
 
-/// Whether a character steers whatever shows it instead of being shown.
+/// Whether a character is a control character or a bidirectional formatting character.
 pub fn steers(character: char) -> bool {
     let direction = matches!(character, '\u{202A}'..='\u{202E}' | '\u{2066}'..='\u{2069}');
     direction || character.is_control()
 }
 
-/// The text on one line. What steers is written as in Rust: `\u{1b}` for the character that begins a terminal's commands.
+/// Escapes control characters in Rust syntax, such as `\u{1b}`, so that the text stays on one line.
 pub fn one_line(text: &str) -> Cow<'_, str> {
     escaped(text, steers)
 }
 
-/// As [`one_line`], of text that has lines and columns of its own.
+/// Like [`one_line`], but keeps newlines and tabs.
 pub fn lines(text: &str) -> Cow<'_, str> {
     escaped(text, |character| steers(character) && !matches!(character, '\n' | '\t'))
 }

@@ -1,5 +1,5 @@
-//! Tickets: a metadata member's short-lived signed permission to read or write chunks. A storage node
-//! checks a ticket by itself, asking nobody; a ticket gives ciphertext only.
+//! Tickets: a metadata member's short-lived signed authorisation to read or write chunks. Storage nodes verify them
+//! offline. A ticket gives access to ciphertext only.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -23,9 +23,9 @@ pub enum Grant {
     },
     /// Store chunks, charged to a home.
     Write {
-        /// Whose quota pays.
+        /// The home whose quota is charged.
         home: InodeId,
-        /// How many sealed bytes may be stored with this ticket.
+        /// The ciphertext bytes that may be stored with this ticket.
         bytes_max: u64,
     },
 }
@@ -33,21 +33,19 @@ pub enum Grant {
 /// The content of a ticket.
 #[derive(Clone, PartialEq, Eq, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Ticket {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The member that signed it.
     pub member: MemberId,
-    /// Who may use it.
+    /// The user it was issued to.
     pub principal: PrincipalId,
-    /// The session key its user must prove to hold.
+    /// The session key that the caller must prove to hold.
     pub session: PublicKey,
-    /// What it allows.
     pub grant: Grant,
-    /// Until when, at most [`TICKET_MS_MAX`] ahead of the member's clock.
+    /// Expiry, at most [`TICKET_MS_MAX`] ahead of the member's clock.
     pub expires_unix_ms: u64,
 }
 
-/// Why a ticket was refused.
+/// Why a ticket was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TicketError {
     #[error(transparent)]
@@ -69,15 +67,15 @@ impl From<BadSignature> for TicketError {
 }
 
 impl Ticket {
-    /// Signs the ticket with the member's identity; the result travels as opaque bytes.
+    /// Signs the ticket with the member's identity. Clients treat the result as opaque.
     pub fn sign(&self, member: &impl Signer) -> Vec<u8> {
         let bytes = encode(self);
         let signature = member.sign(Domain::Ticket, &self.cluster, &bytes);
         encode(&(bytes, signature))
     }
 
-    /// Checks a ticket's signature, time, cluster and session. `member_key` gives the key of a
-    /// member, if the descriptor names it.
+    /// Checks a ticket's signature, expiry, cluster and session. `member_key` looks up a member's key in the
+    /// descriptor.
     pub fn verify(
         signed: &[u8],
         cluster: &ClusterId,
@@ -109,7 +107,7 @@ impl Ticket {
         }
     }
 
-    /// The home and the number of bytes the ticket allows to store.
+    /// The home and byte limit of a write ticket.
     pub fn allows_write(&self) -> Result<(InodeId, u64), TicketError> {
         match self.grant {
             Grant::Write { home, bytes_max } => Ok((home, bytes_max)),

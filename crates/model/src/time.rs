@@ -1,9 +1,9 @@
-//! Time as the log knows it.
+//! Log time, the cluster's monotonic clock, and UTC formatting.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
-/// Milliseconds since the Unix epoch by the cluster's own clock: the median of what a majority of
-/// the metadata members signed, never going back.
+/// Milliseconds since the Unix epoch on the cluster's clock: the median of readings signed by a majority of members. It
+/// never decreases.
 #[derive(
     Clone,
     Copy,
@@ -20,7 +20,7 @@ use borsh::{BorshDeserialize, BorshSerialize};
 pub struct LogTime(u64);
 
 impl LogTime {
-    /// The beginning of time: before any tick.
+    /// The time before the first tick.
     pub const ZERO: Self = Self(0);
 
     /// Milliseconds since the Unix epoch.
@@ -33,13 +33,13 @@ impl LogTime {
         self.0
     }
 
-    /// This time moved forward by `ms`, at most to the end of time.
+    /// Saturating addition.
     pub const fn plus_ms(self, ms: u64) -> Self {
         Self(self.0.saturating_add(ms))
     }
 }
 
-/// A time as people read it: UTC, to the second.
+/// Formats a time in UTC, to the second.
 pub fn utc_text(unix_ns: i64) -> String {
     let seconds = unix_ns.div_euclid(1_000_000_000);
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));

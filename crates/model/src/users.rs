@@ -1,4 +1,4 @@
-//! The question of an administrator for the users of a cluster, and what they use.
+//! An administrator's signed query for the cluster's users and their usage.
 
 use borsh::{BorshDeserialize, BorshSerialize};
 
@@ -6,28 +6,28 @@ use crate::encoding::encode;
 use crate::id::ClusterId;
 use crate::signing::{Domain, PublicKey, Signature, Signer};
 
-/// For how long a signed question may count.
+/// Maximum validity of a signed query.
 pub const USER_QUERY_MS_MAX: u64 = 2 * 60 * 1000;
 
-/// What an administrator signs of a `ListUsersRequest`.
+/// The signed fields of a `ListUsersRequest`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, BorshSerialize, BorshDeserialize)]
 pub struct UserQuery {
-    /// The last name that is known; empty: from the beginning.
+    /// Pagination cursor: the last name returned, or empty for the first page.
     pub after: String,
-    /// How many at most.
+    /// Maximum number of users.
     pub page_size: u32,
-    /// Until when the signature counts, ms since the Unix epoch.
+    /// Expiry of the signature, in ms since the Unix epoch.
     pub signed_until_ms: u64,
 }
 
 impl UserQuery {
-    /// Signs the question as an administrator.
+    /// Signs the query as an administrator.
     pub fn sign(&self, cluster: &ClusterId, administrator: &dyn Signer) -> (PublicKey, Signature) {
         let signature = administrator.sign(Domain::UserQuery, cluster, &encode(self));
         (administrator.public_key(), signature)
     }
 
-    /// Whether this key has signed the question, and the signature counts at this time.
+    /// Whether `key` signed the query and the signature is valid at `now_ms`.
     pub fn is_signed_by(
         &self,
         cluster: &ClusterId,

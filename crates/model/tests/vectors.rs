@@ -1,7 +1,6 @@
-//! Fixed values of everything that is signed, hashed or stored, compared byte by byte with
-//! `testdata/coffer_v1_formats.json`. The pages of `docs/formats` name these vectors, so another
-//! implementation can be checked against them. `UPDATE_EXPECT=1` rewrites the file; a change of what
-//! is in it is a change of a format, and needs a new version.
+//! Test vectors for everything that is signed, hashed or stored, compared byte for byte with
+//! `testdata/coffer_v1_formats.json`. `docs/formats` refers to them, so that other implementations can be checked.
+//! `UPDATE_EXPECT=1` rewrites the file; any change to an existing vector is a format change and needs a new version.
 
 #![allow(clippy::unwrap_used)]
 
@@ -55,7 +54,7 @@ use coffer_model::users::UserQuery;
 use ed25519_dalek::{Signer as _, SigningKey};
 use serde_json::{Value, json};
 
-// -- what the examples are made of ------------------------------------------------------------------
+// Fixtures
 
 struct Key(SigningKey);
 
@@ -221,7 +220,7 @@ fn shared() -> InodeId {
     InodeId::from_bytes([0xb2; 16])
 }
 
-/// The owner of the home, and somebody with access for a day.
+/// The owner of the home, and a writer whose access expires after a day.
 fn members() -> Vec<coffer_model::access::Member> {
     let listed = |principal, key: Key, role, until| {
         let identity = key.public_key();
@@ -233,13 +232,13 @@ fn members() -> Vec<coffer_model::access::Member> {
     ]
 }
 
-/// The root key, sealed to each of them; or to the first one alone, when the other's time is over.
+/// The root key encrypted to both members, or only to the first if the second has expired.
 fn member_keys(is_over: bool) -> Vec<MemberKey> {
     let key = |sealed: &[u8]| MemberKey { epoch: 0, sealed: sealed.to_vec() };
     vec![key(&[0x5e; 112]), key(if is_over { &[] } else { &[0x5f; 112] })]
 }
 
-/// The first access record of a directory: its key stays.
+/// The first access record of a directory, which keeps its key.
 fn access_leaf() -> AccessLeaf {
     AccessLeaf {
         home: home(),
@@ -258,7 +257,7 @@ fn access_leaf() -> AccessLeaf {
     }
 }
 
-/// The next one, under a new key that the vault above opens too.
+/// The next access record, with a rotated key that is also encrypted to the parent vault.
 fn next_access_leaf() -> AccessLeaf {
     AccessLeaf {
         epoch: 2,
@@ -275,7 +274,7 @@ fn former_key(generation: u32, bytes: usize) -> FormerKey {
     FormerKey { generation, sealed: vec![0x3b; bytes] }
 }
 
-/// A wrap that says which generation its key is of.
+/// A wrap with a generation prefix.
 fn numbered_wrap(generation: u32, bytes: usize) -> Vec<u8> {
     [generation.to_le_bytes().as_slice(), &vec![0x3c; bytes]].concat()
 }
@@ -343,7 +342,7 @@ fn first<K, L>(key: K, leaf: L) -> Change<K, L> {
     Change { key, expected: None, leaf }
 }
 
-/// One op of every kind; each names the leaf that an earlier one set.
+/// One op of every kind. Each expects the leaf that an earlier one set.
 fn ops() -> Vec<(&'static str, Op)> {
     let entry = entry_leaf(file(), Kind::File);
     let entry_hash = leaf_hash_of(&Object::Entry(entry_key(1)), None, Leaf::Entry(entry.clone()));
@@ -523,7 +522,7 @@ fn group_leaf() -> GroupLeaf {
     }
 }
 
-/// The signature is not one: only its place in the encoding matters here.
+/// The signature is a placeholder: only its position in the encoding matters.
 fn renew_user() -> Op {
     let (user, vault) = (user_leaf(), vault_leaf());
     let user_hash = leaf_hash_of(&Object::User(user_name()), None, Leaf::User(user.clone()));
@@ -541,7 +540,7 @@ fn renew_user() -> Op {
     }
 }
 
-/// Its founder is the one member.
+/// A group whose only member is its founder.
 fn create_group() -> Op {
     let group = group_leaf();
     let vault = AccessLeaf {
@@ -559,7 +558,7 @@ fn create_group() -> Op {
     }
 }
 
-/// The directory of the ops above is shared and gets a new key, and so does the file. Then both move.
+/// Shares and rekeys the directory, rotates the file's key, then moves both.
 fn sharing_ops() -> Vec<(&'static str, Op)> {
     let was = entry_leaf(shared(), Kind::Directory);
     let was_hash = leaf_hash_of(&Object::Entry(entry_key(3)), None, Leaf::Entry(was.clone()));
@@ -738,9 +737,9 @@ fn variant(value: &impl std::fmt::Debug) -> String {
     shown.split([' ', '(', '{']).next().unwrap().to_owned()
 }
 
-// -- the file ---------------------------------------------------------------------------------------
+// Building the vector file
 
-/// The vectors under the name of the page that specifies them.
+/// The vectors, each tagged with the page that specifies it.
 #[derive(Default)]
 struct Vectors {
     page: &'static str,
@@ -758,7 +757,7 @@ impl Vectors {
         self.list.push(vector);
     }
 
-    /// A value that decodes to what it was, and nothing longer or shorter does.
+    /// Adds a value's encoding. Checks that it round-trips, and that one byte more or less fails to decode.
     fn encoding<T>(&mut self, name: &str, value: &T, more: Value) -> Vec<u8>
     where
         T: borsh::BorshSerialize + BorshDeserialize + PartialEq + std::fmt::Debug,
@@ -814,7 +813,7 @@ fn build() -> Vec<Value> {
     vectors.list
 }
 
-/// A path as it is written down. People may also type several slashes for one.
+/// Whether a path is in canonical form. The parser also accepts repeated slashes.
 fn is_canonical(text: &str) -> bool {
     let path = text.parse::<RemotePath>();
     path.is_ok_and(|path| {
@@ -1109,7 +1108,7 @@ fn manifests(vectors: &mut Vectors) {
             .iter()
             .map(|(slot, content)| json!([slot, hex::encode(encode(content))]))
             .collect();
-        // Dense ones are said by rule, for brevity: slot n holds the chunk whose bytes are n (u64 LE).
+        // For brevity, dense manifests are described by a rule: slot n holds the chunk whose bytes are n (u64 LE).
         let chunks = if slots.len() > 2 { json!("dense") } else { json!(chunks) };
         let shown_pages: BTreeMap<String, String> =
             pages.iter().map(|(hash, bytes)| (hash.to_string(), hex::encode(bytes))).collect();
@@ -1266,7 +1265,7 @@ fn sessions(vectors: &mut Vectors) {
     let header = proof.sign(&session());
     SessionProof::verify(&header, &cluster(), time(0).unix_ms()).unwrap();
     vectors.add("session proof header", json!({"value": shown(&header)}));
-    // A machine of a user, by the certificate that it shows.
+    // A proof for a peer, whose audience is the hash of its certificate.
     let peer = Hash::of("coffer/v1/peer", b"a certificate");
     let audience = ClusterId::from_bytes(*peer.as_bytes());
     let header = SessionProof { audience, ..proof }.sign(&session());
@@ -1334,7 +1333,7 @@ fn signed_descriptor() -> SignedDescriptor {
     SignedDescriptor::first(&descriptor(), &[&administrator()])
 }
 
-/// Partition p lies on nodes p and p + 1, modulo three.
+/// Partition p is on nodes p and p + 1, modulo three.
 fn layout() -> Layout {
     let table = (0..1u16 << 10).flat_map(|partition| [partition % 3, (partition + 1) % 3]);
     Layout::new(1, 10, 2, (0..3).map(node_id).collect(), table.collect()).unwrap()
@@ -1366,7 +1365,7 @@ fn descriptor_and_layout(vectors: &mut Vectors) {
     );
 }
 
-/// The descriptor after the first: a node more, and registration by invite only.
+/// The second descriptor: adds a node and closes registration.
 fn next_descriptor() -> Descriptor {
     let mut next = Descriptor {
         number: 1,
@@ -1383,7 +1382,7 @@ fn next_descriptor() -> Descriptor {
     next
 }
 
-/// Partition p lies on nodes p and p + 1, modulo four.
+/// Partition p is on nodes p and p + 1, modulo four.
 fn next_layout() -> Layout {
     let table = (0..1u16 << 10).flat_map(|partition| [partition % 4, (partition + 1) % 4]);
     Layout::new(2, 10, 2, (0..4).map(node_id).collect(), table.collect()).unwrap()
@@ -1464,7 +1463,7 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
     assert!(!query.is_signed_by(&cluster(), &key, &signature, 60_000), "it is over");
     let later = EventQuery { signed_until_ms: 500_000, ..query };
     let (key, signature) = later.sign(&cluster(), &administrator());
-    assert!(!later.is_signed_by(&cluster(), &key, &signature, 1000), "it would count for too long");
+    assert!(!later.is_signed_by(&cluster(), &key, &signature, 1000), "the expiry is too far ahead");
     let query = UserQuery { after: "alice".to_owned(), page_size: 100, signed_until_ms: 60_000 };
     let bytes = vectors.encoding("question for users", &query, json!({}));
     let name = "signature of the question for users";
@@ -1513,7 +1512,7 @@ fn changes_of_the_cluster(vectors: &mut Vectors) {
     }
 }
 
-/// The descriptor before a replacement: with a policy.
+/// The descriptor before a replacement, with a replacement policy.
 fn descriptor_with_policy() -> Descriptor {
     let policy = ReplacementPolicy {
         silent_ms_min: 600_000,
@@ -1574,7 +1573,7 @@ fn replacements(vectors: &mut Vectors) {
     vectors.add("layout with a replacement, as it travels", json!({"value": shown(&replaced)}));
 }
 
-// -- tests ------------------------------------------------------------------------------------------
+// Tests
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
@@ -1619,7 +1618,7 @@ fn what_is_not_canonical_does_not_decode() {
     let unknown = [&[9u8], &object[1..]].concat();
     assert!(decode::<Object>("object", &unknown).is_err(), "unknown number");
     let upper = encode(&(4u8, "Alice".to_owned()));
-    assert!(decode::<Object>("object", &upper).is_err(), "a user name that is none");
+    assert!(decode::<Object>("object", &upper).is_err(), "an invalid user name");
     let entry = encode(&Leaf::Attrs(attrs_leaf()));
     assert!(decode::<Leaf>("leaf", &[entry.as_slice(), &[0]].concat()).is_err(), "one byte more");
     let mut vault = encode(&vault_leaf());
@@ -1628,10 +1627,10 @@ fn what_is_not_canonical_does_not_decode() {
     let option = [2u8; 33];
     assert!(decode::<Option<Hash>>("option", &option).is_err(), "an option that is neither");
     let long = u32::MAX.to_le_bytes();
-    assert!(decode::<Vec<u8>>("bytes", &long).is_err(), "a list that is not all there");
+    assert!(decode::<Vec<u8>>("bytes", &long).is_err(), "a truncated list");
 }
 
-/// Every string literal below `coffer/v1/` in the sources of this crate.
+/// Every string literal that starts with `coffer/v1/` in this crate's sources.
 fn domains_in_the_source() -> BTreeSet<String> {
     let mut open = vec![Path::new(env!("CARGO_MANIFEST_DIR")).join("src")];
     let mut domains = BTreeSet::new();
@@ -1722,7 +1721,6 @@ fn the_table_of_limits_is_the_code_s() {
     }
 }
 
-/// What signs in the examples is what the examples say.
 #[test]
 fn a_certificate_hash_is_not_the_hash_of_something_else() {
     let bytes = encode(&certificate());

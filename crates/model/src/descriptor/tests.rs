@@ -88,7 +88,7 @@ fn member_replaced() -> Descriptor {
     former().with_member_replaced(member_id(1), NEW_MEMBER, newcomer().public_key()).unwrap()
 }
 
-/// `next`, signed for a replacement by these.
+/// Signs `next` as a replacement with the given keys.
 fn signed(next: &Descriptor, by: &[Key]) -> SignedDescriptor {
     let bytes = encode(next);
     let signatures = by
@@ -110,7 +110,7 @@ fn the_token_and_a_majority_replace_one_volume() {
     let node = Replaced::Node { lost: node_id(1), new: NEW_NODE };
     let by = [token(), member(0), member(2)];
     assert_eq!(check(&node_replaced(), &by), Ok(Link::Replacement(node)));
-    // The order of signatures, and more of them than are needed, change nothing.
+    // Signature order and surplus signatures do not matter.
     let by = [member(2), Key::new(0x70), member(1), token(), member(0)];
     assert_eq!(check(&node_replaced(), &by), Ok(Link::Replacement(node)));
     let member_seat = Replaced::Member { lost: member_id(1), new: NEW_MEMBER };
@@ -124,8 +124,8 @@ fn the_token_and_a_majority_replace_one_volume() {
     assert_eq!(link, Link::Administrators);
 }
 
-/// Goal: nothing but one id and its key changes without an administrator. Method: each of the fields of a
-/// good replacement is changed as well, and everybody signs it.
+/// Without an administrator, only one server's ID and key may change. Each case alters one more field of a valid
+/// replacement.
 #[test]
 fn nothing_else_may_change() {
     type Change = fn(&mut Descriptor);
@@ -203,7 +203,7 @@ fn who_signs_a_replacement() {
     assert_eq!(check(&next, &by), unsigned, "the token of another cluster");
     assert_eq!(check(&next, &[administrator(), member(0), member(2)]), unsigned);
 
-    // Signatures over other bytes, for another purpose or for another cluster count for nothing.
+    // Signatures over other bytes, or for another domain or cluster, are ignored.
     let good = signed(&next, &[token(), member(0), member(2)]);
     let other = SignedDescriptor { bytes: encode(&node_replaced()), ..good.clone() };
     assert_eq!(other.verify_next(&CLUSTER, &former()), Err(DescriptorError::Signature));
@@ -221,7 +221,7 @@ fn who_signs_a_replacement() {
     assert_eq!(found, Err(DescriptorError::Signature), "no policy");
 }
 
-/// With one member nobody is left to vouch for it; it vouches for nodes alone.
+/// A single member can approve node replacements, but not its own.
 #[test]
 fn a_single_member_does_not_replace_itself() {
     let former = Descriptor { members: former().members[..1].to_vec(), ..former() };
@@ -232,8 +232,7 @@ fn a_single_member_does_not_replace_itself() {
     signed(&next, &[token(), member(0)]).verify_next(&CLUSTER, &former).unwrap();
 }
 
-/// Goal: a layout names a newcomer only where the descriptors put one. Method: replacements that the
-/// reader has and has not followed, in chains, and ones that fit no place.
+/// A layout accepts only the node replacements that the verified descriptor chain contains.
 #[test]
 fn a_layout_follows_the_replacements() {
     let ids: Vec<NodeId> = (0..4).map(node_id).collect();
@@ -251,7 +250,7 @@ fn a_layout_follows_the_replacements() {
     }));
     assert_eq!(Layout::of_checked(&second), Ok(found));
 
-    // Nobody has put it there.
+    // No descriptor authorises this replacement.
     for known in [&[][..], &[(ids[1], ids[3])], &[(ids[0], NEW_NODE)]] {
         let refused = Layout::verify_replaced(&second, &CLUSTER, &keys, known);
         assert_eq!(refused, Err(LayoutError::NotReplaced(ids[1])));
@@ -261,7 +260,7 @@ fn a_layout_follows_the_replacements() {
     let refused = Layout::verify_replaced(&second, &CLUSTER, &stranger, &[pair]);
     assert_eq!(refused, Err(LayoutError::Signature));
 
-    // The newcomer is lost as well.
+    // The replacement is itself replaced.
     let other = NodeId::from_bytes([0x78; 16]);
     let third = Layout::with_replaced(&second, NEW_NODE, other).unwrap().unwrap();
     let known = [pair, (NEW_NODE, other)];
@@ -269,7 +268,7 @@ fn a_layout_follows_the_replacements() {
     assert_eq!((found.version(), found.nodes()[1]), (7, other));
     assert!(Layout::is_signed_by(&third, &CLUSTER, &keys));
 
-    // Who has no place has none to give away, and nobody has two.
+    // The lost node must be in the layout, and the new one must not.
     assert_eq!(Layout::with_replaced(&third, ids[1], NEW_NODE), Ok(None));
     assert!(Layout::with_replaced(&third, ids[0], other).is_err());
     let damaged = [&first[..], &encode(&Vec::<(NodeId, NodeId)>::new())].concat();
@@ -293,8 +292,7 @@ fn a_layout_carries_so_many_replacements() {
     assert!(Layout::with_replaced(&signed, last, NEW_NODE).is_err());
 }
 
-/// Goal: what takes several administrators cannot be done by one of them, nor by nobody. Method: signatures that come
-/// twice, that are of strangers or for another purpose, keys that are listed twice, and quorums that cannot be.
+/// Duplicate, foreign and wrong-domain signatures do not count towards a quorum, and an empty set never suffices.
 #[test]
 fn each_administrator_counts_once() {
     type Row<'a> = (&'a str, &'a [&'a Key], u8, &'a [&'a Key], bool);

@@ -15,7 +15,7 @@ fn chunk(seed: u64) -> Slot {
     })
 }
 
-/// A manifest kept beside the plain list it stands for.
+/// A manifest, and the plain list of slots that it must match.
 #[derive(Default)]
 struct Pair {
     pages: BTreeMap<Hash, Vec<u8>>,
@@ -49,7 +49,7 @@ impl Pair {
             })
             .collect();
         assert_eq!(read, expected);
-        // However it came about, the same slots have the same root.
+        // The root depends only on the slots, not on the history of changes.
         let all: Vec<(u64, Slot)> = (0..).zip(self.slots.iter().copied()).collect();
         let mut fresh = Pair::default();
         let mut done = 0;
@@ -124,7 +124,7 @@ fn pages_that_are_alike_are_listed_once() {
     let alike: Vec<(u64, Slot)> = (0..64 * 3).map(|slot| (slot, chunk(slot % 64))).collect();
     let changed = change(&BTreeMap::new(), None, 0, 64 * 3, &alike).unwrap();
     assert_eq!(changed.pages.len(), 2, "one leaf page, named three times by the root");
-    // A rewrite of what is there writes no page but those on its path.
+    // Rewriting a slot with the same content writes only the pages on its path.
     let pages: BTreeMap<Hash, Vec<u8>> = changed.pages.into_iter().collect();
     let again = change(&pages, changed.root, 64 * 3, 64 * 3, &alike[64..65]).unwrap();
     assert_eq!((again.root, again.pages.len()), (changed.root, 2));
@@ -136,7 +136,7 @@ fn a_base_with_a_missing_or_misplaced_page_is_said_to_be_so() {
     let changed = change(&BTreeMap::new(), None, 0, 200, &all).unwrap();
     let root = changed.root.unwrap();
     let mut pages: BTreeMap<Hash, Vec<u8>> = changed.pages.into_iter().collect();
-    // The same pages under a slot count of another height.
+    // The same pages with a slot count that implies another height.
     let one = [(0, chunk(1))];
     assert_eq!(change(&pages, Some(root), 60, 60, &one), Err(ManifestError::Misplaced(root)));
     assert_eq!(read(&pages, Some(root), 60, 0, 60), Err(ManifestError::Misplaced(root)));
@@ -144,7 +144,7 @@ fn a_base_with_a_missing_or_misplaced_page_is_said_to_be_so() {
     assert_eq!(change(&pages, Some(root), 200, 200, &one), Err(ManifestError::MissingPage(root)));
     assert_eq!(read(&pages, Some(root), 200, 0, 1), Err(ManifestError::MissingPage(root)));
     assert_eq!(change(&pages, None, SLOTS_MAX, SLOTS_MAX + 1, &[]), Err(ManifestError::TooLong));
-    // The highest tree there is.
+    // A tree of maximum height.
     let last = [(SLOTS_MAX - 1, chunk(1))];
     let high = change(&BTreeMap::new(), None, 0, SLOTS_MAX, &last).unwrap();
     assert_eq!(high.pages.len(), 7);

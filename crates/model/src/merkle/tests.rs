@@ -42,9 +42,8 @@ proptest! {
     }
 }
 
-/// A hash of the published vectors. Where there is none, the vector cannot even be written down as a
-/// [`TreeHash`], and is refused for it. A few others are words ("don't care"): they stand for any
-/// hash, equal ones for equal ones.
+/// Parses a hash from the published vectors. An empty value cannot be a [`TreeHash`] and counts as rejected.
+/// Placeholder words ("don't care") are hashed, so equal words give equal hashes.
 fn hash(value: &serde_json::Value) -> Result<TreeHash, BadProof> {
     let bytes = hex::decode(value.as_str().unwrap()).unwrap();
     match bytes.len() {
@@ -77,8 +76,8 @@ fn published_inclusion_proofs_are_decided_as_published() {
     });
 }
 
-/// Nine of these have an old size of zero. The published expectation is the same as ours, refusal,
-/// also where a literal reading of RFC 9162 accepts (two empty trees, whatever their roots).
+/// Nine vectors have an old size of zero. They expect rejection, even where a literal reading of RFC 9162 would accept
+/// (two empty trees with any roots).
 #[test]
 fn published_consistency_proofs_are_decided_as_published() {
     check_vectors(include_str!("../../testdata/merkle/consistency.json"), |row| {
@@ -88,7 +87,7 @@ fn published_consistency_proofs_are_decided_as_published() {
     });
 }
 
-/// A38: an empty tree has no leaf to include and is no prefix worth proving.
+/// A38: inclusion and consistency proofs for an empty tree are rejected.
 #[test]
 fn an_empty_tree_proves_nothing() {
     let (empty, some) = (root(&[]), leaf_hash(b"leaf"));
@@ -103,7 +102,7 @@ fn an_empty_tree_proves_nothing() {
     }
 }
 
-/// The proof of RFC 9162, section 2.1.4.1, written down as it stands there.
+/// A literal transcription of RFC 9162, section 2.1.4.1.
 fn consistency_proof(old: usize, leaves: &[TreeHash], whole: bool) -> Vec<TreeHash> {
     if old == leaves.len() {
         return if whole { Vec::new() } else { vec![root(leaves)] };

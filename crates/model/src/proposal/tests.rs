@@ -25,7 +25,7 @@ impl Signer for Key {
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([9; 32]);
 
-/// A descriptor that two of three administrators have to sign the next one of.
+/// A descriptor with a quorum of two.
 fn descriptor(administrators: &[&Key]) -> Descriptor {
     Descriptor {
         suite: crate::SUITE,
@@ -64,9 +64,8 @@ fn order(number: u64) -> Order {
     Order { number, what: Decision::Retention { ms: 1000 } }
 }
 
-/// Goal: a record is handed out for submission with as many different administrators' signatures as the
-/// quorum says, and not before. Method: two of three sign a descriptor and an order, the file going from
-/// one to the other as bytes; what comes out is what a member checks.
+/// Two of three administrators sign a descriptor and an order, passing the file as bytes. The result passes a member's
+/// checks.
 #[test]
 fn two_of_three_are_enough_and_one_is_not() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
@@ -94,7 +93,6 @@ fn two_of_three_are_enough_and_one_is_not() {
     }
 }
 
-/// Goal: whoever signs in vain is told why. Method: each fault alone.
 #[test]
 fn what_cannot_be_signed_says_why() {
     let (a, b, c, stranger) = (Key::new(1), Key::new(2), Key::new(3), Key::new(4));
@@ -112,7 +110,7 @@ fn what_cannot_be_signed_says_why() {
     );
     assert_eq!(proposal, signed_by_a);
 
-    // Twice in the file, which no command writes.
+    // A duplicate signature, which no command would write.
     proposal.signatures.push(proposal.signatures[0]);
     let key = a.public_key();
     assert_eq!(proposal.review(present(&now)), Err(ProposalError::SignedAlready { key }));
@@ -134,8 +132,7 @@ fn what_cannot_be_signed_says_why() {
     ));
 }
 
-/// Goal: what was made for a state that is gone is called stale, and what is done already is called that.
-/// Method: the descriptor and the orders move on by the proposal itself and by others.
+/// A superseded proposal is reported as stale, and an applied one as applied.
 #[test]
 fn a_proposal_is_stale_once_something_else_was_changed() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
@@ -155,8 +152,7 @@ fn a_proposal_is_stale_once_something_else_was_changed() {
     );
 }
 
-/// Goal: the signature of an administrator who was taken out does not count. Method: two of three sign an
-/// order; one of the two is taken out before it is submitted.
+/// Two of three administrators sign an order, and one of them is removed before submission.
 #[test]
 fn the_signature_of_who_was_taken_out_does_not_count() {
     let (a, b, c) = (Key::new(1), Key::new(2), Key::new(3));
@@ -179,8 +175,7 @@ fn the_signature_of_who_was_taken_out_does_not_count() {
     assert!(signatures.iter().all(|(key, _)| *key != b.public_key()));
 }
 
-/// Goal: no bytes from outside are taken for a proposal, and none panic. Method: every prefix of one, other
-/// beginnings, another version, one that is too long, one with too many signatures.
+/// Covers every truncation, trailing bytes, a wrong magic or version, an oversized file and too many signatures.
 #[test]
 fn what_is_no_proposal_is_refused() {
     let a = Key::new(1);

@@ -44,8 +44,8 @@ fn vectors() -> Vec<Vector> {
         .collect()
 }
 
-/// A39: replicas, readers and auditors must agree for ever on which signatures count, the strange
-/// ones included. A new version of the library that decides one of them otherwise splits clusters.
+/// A39: replicas, readers and auditors must always agree on which signatures are valid. A library upgrade that changed
+/// an edge case would split clusters.
 #[test]
 fn the_decision_about_every_edge_case_stays_what_it_was() {
     let decisions: String = vectors()
@@ -62,8 +62,8 @@ fn the_decision_about_every_edge_case_stays_what_it_was() {
     assert_eq!(decisions, std::fs::read_to_string(path).unwrap());
 }
 
-/// Why each of them is decided as it is: what strictness adds to the equation is that neither point
-/// is of small order, that R is canonical, and that nothing is multiplied by the cofactor.
+/// Strict verification also requires that neither point has small order and that R is canonical, and it is
+/// cofactorless.
 #[test]
 fn no_small_order_point_no_other_encoding_and_no_residue_is_accepted() {
     let vectors = vectors();
@@ -88,7 +88,7 @@ fn signer() -> (SigningKey, PublicKey) {
     (key, public)
 }
 
-/// S + L is the same scalar: accepting it would give every signature a twin.
+/// S + L is the same scalar as S, so accepting it would make signatures malleable.
 #[test]
 fn a_signature_has_no_twin() {
     const ORDER: [u8; 32] = [
@@ -117,7 +117,6 @@ fn a_signature_has_no_twin() {
     }
 }
 
-/// A signature for one purpose, cluster or message is none for another.
 #[test]
 fn a_signature_is_for_one_purpose_in_one_cluster() {
     const DOMAINS: [Domain; 11] = [
@@ -152,7 +151,7 @@ fn bytes_that_are_no_point_verify_nothing() {
     let cluster = ClusterId::from_bytes([1; 32]);
     let (key, _) = signer();
     let signature = key.sign(&signed_bytes(Domain::Bundle, &cluster, b"")).to_bytes();
-    // 2 is the y of no point.
+    // No curve point has y = 2.
     let mut bytes = [0; 32];
     bytes[0] = 2;
     let no_point = PublicKey::from_bytes(bytes);
