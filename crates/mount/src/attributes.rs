@@ -14,12 +14,12 @@ use crate::error::Result;
 use crate::inode::{CACHE_TIME, Inode, now_ns, to_ns};
 use crate::vfs::Vfs;
 
-/// Programs choose their buffer size by this.
+/// The preferred I/O size (`st_blksize`), from which programs choose their buffer size.
 const IO_BYTES: u32 = 1 << 20;
 pub(crate) const BLOCK_BYTES: u32 = 4096;
-/// The number of files is not limited.
+/// The free inode count that `statfs` reports, since the number of files is not limited.
 pub(crate) const FILES_FREE: u64 = 1 << 32;
-/// Other attributes belong to a machine and its kernel.
+/// The only supported xattr namespace. The others are specific to a machine and its kernel.
 const XATTR_PREFIX: &[u8] = b"user.";
 
 /// The special file types, by their `S_IFMT` bits.
@@ -30,7 +30,7 @@ pub(crate) const SPECIAL: [(u32, FileType); 4] = [
     (S_IFBLK, FileType::BlockDevice),
 ];
 
-/// A name's inode, and how long the kernel may cache each.
+/// A lookup result: the attributes, and how long the kernel may cache them and the name.
 pub(crate) struct Entry {
     pub(crate) attr_valid: Duration,
     pub(crate) name_valid: Duration,
@@ -166,7 +166,8 @@ impl Vfs {
         }
     }
 
-    /// Changes a file that is being written in its draft only, and anything else in the cluster.
+    /// Applies an attribute or length change. For a file that is being written, it goes into the draft; otherwise it is
+    /// committed.
     async fn change(
         &self,
         inode: &Arc<Inode>,
@@ -268,8 +269,8 @@ impl Vfs {
         }
     }
 
-    /// The quota of the home that an inode is in. Without one, or where the user may not see it, the free space is the cluster's.
-    /// Returns the numbers of blocks, free blocks and files.
+    /// Returns total blocks, free blocks and files, from the quota of the inode's home. If there is no quota, or the
+    /// user may not see it, the free space is the cluster's.
     pub(crate) async fn statfs(&self, number: u64) -> (u64, u64, u64) {
         let path = self.inodes.get(number).and_then(|inode| self.path(&inode));
         let path = path.unwrap_or_else(|_| self.root.path());

@@ -1,4 +1,4 @@
-//! When files are committed without a request of their own: in batches, when they are due, for `sync`, and at the end.
+//! Background and bulk commits of dirty files: write-back batches, timeouts, retries, `sync` and shutdown.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -31,8 +31,8 @@ impl Vfs {
         join_all(self.files.dirty_numbers().into_iter().map(commit)).await.into_iter().collect()
     }
 
-    /// With `--write-back`, tries to store the closed files before a change at `path`. Each failure is recorded for its home, and
-    /// those of other homes are not retried early.
+    /// With `--write-back`, tries to store the closed files before a change at `path`. Failures are recorded per home,
+    /// and failed files in other homes are not retried early.
     pub(crate) async fn drain_queue(&self, path: &RemotePath) {
         if self.options.write_back {
             let is_wanted = |file: &OpenFile| {
@@ -42,7 +42,8 @@ impl Vfs {
         }
     }
 
-    /// Stores the closed files in a directory's home. Fails if one cannot be stored, and once for what was lost in the directory.
+    /// Stores the closed files in a directory's home. Fails if one cannot be stored, and reports losses in the
+    /// directory once.
     pub(crate) async fn sync_directory(&self, number: u64) -> Result<()> {
         let inode = self.inodes.get(number)?;
         let (Ok(()), Ok(path)) = (self.check_writable(&inode), self.path(&inode)) else {
@@ -60,7 +61,7 @@ impl Vfs {
         files.and(attributes).and(if has_loss { Err(Errno::EIO.into()) } else { Ok(()) })
     }
 
-    /// Commits the queued files in batches, for ever.
+    /// Commits the queued files in batches. Never returns.
     pub(crate) async fn commit_batches(&self) {
         loop {
             self.files.queued.notified().await;
@@ -70,7 +71,7 @@ impl Vfs {
     }
 
     pub(crate) async fn commit_batch(&self) {
-        // Each failure has been shown, and is retried when it is due.
+        // Failures were already reported, and `commit_due` retries them.
         let files = self.commit_where(|file| file.is_queued && file.failed_at.is_none());
         let _ = tokio::join!(files, self.commit_attributes());
     }
@@ -82,11 +83,12 @@ impl Vfs {
             }
             None => file.written.is_some_and(|at| at.elapsed() >= DIRTY_TIME_MAX),
         };
-        // Each failure has been shown, and is retried.
+        // Failures were already reported, and will be retried.
         let _ = tokio::join!(self.commit_where(is_due), self.commit_attributes());
     }
 
-    /// Commits what is left. After an unmount every file is closed, even if the kernel has not said so.
+    /// Commits the remaining changes. After an unmount, every file counts as closed even if the kernel has not released
+    /// it.
     pub(crate) async fn shut_down(&self, is_unmounted: bool) {
         self.is_stopping.store(true, Ordering::Relaxed);
         let is_wanted =
@@ -94,7 +96,7 @@ impl Vfs {
         let _ = tokio::join!(self.commit_where(is_wanted), self.commit_attributes());
     }
 
-    /// The paths of everything whose changes are not stored, or were discarded.
+    /// The paths of all items whose changes are uncommitted or were discarded.
     pub(crate) fn unstored(&self) -> Vec<String> {
         let paths = [self.files.unstored(), self.homes.lost(), self.unstored_attributes()].concat();
         let mut paths: Vec<_> = paths.iter().map(ToString::to_string).collect();

@@ -1,4 +1,4 @@
-//! Why mounting or a file operation failed.
+//! Mount errors, and the mapping from client errors to `errno` values.
 
 use std::io;
 use std::path::PathBuf;
@@ -15,7 +15,6 @@ pub enum MountError {
     Client(#[from] ClientError),
     #[error("cannot mount at {}: {why}", one_line(&dir.to_string_lossy()))]
     MountPoint {
-        /// The directory.
         dir: PathBuf,
         /// The cause and its fix.
         why: String,
@@ -64,7 +63,7 @@ impl From<NameError> for Error {
 
 pub(crate) fn errno_of(error: &ClientError) -> Errno {
     match error {
-        // The kernel looks the path up again. Only a verified lookup may say that a name does not exist.
+        // `ESTALE` makes the kernel repeat the lookup. Only a verified lookup may report that a name does not exist.
         ClientError::NotFound { .. }
         | ClientError::NotADirectory { .. }
         | ClientError::IsADirectory { .. } => Errno::ESTALE,

@@ -12,19 +12,19 @@ use crate::inode::Inode;
 use crate::open_files::FileGuard;
 use crate::vfs::Vfs;
 
-/// Handles share the file's draft, so a handle only says whether it was opened for writing.
+/// File handle values. All handles share the file's draft, so a handle only records whether it is writable.
 pub(crate) const READER: u64 = 0;
 pub(crate) const WRITER: u64 = 1;
 
 impl Vfs {
-    /// Looks an inode up by its path, which must still lead to it.
+    /// Looks an inode up by its path. Fails with `ESTALE` if the path leads to another inode.
     pub(crate) async fn look_up_again(&self, inode: &Arc<Inode>, to_read: bool) -> Result<Lookup> {
         self.check_reachable()?;
         // The kernel may still know a removed inode under another spelling of its name.
         let path = self.path(inode).map_err(|_| Errno::ESTALE)?;
         let lookup = self.session_of(inode).lookup(&path, to_read).await?;
         let (known, is_root) = (inode.info(), inode.state().link.is_none());
-        // A directory that only leads to shares can become a share.
+        // A virtual directory that only contains shares has no ID, and can become a share itself.
         let is_any = is_root && known.id.is_none();
         match lookup.info {
             Some(info) if info.kind == known.kind && (is_any || info.id == known.id) => Ok(lookup),
@@ -32,7 +32,7 @@ impl Vfs {
         }
     }
 
-    /// Gives the file a draft of the current version, unless it has changes of its own.
+    /// Opens or refreshes the file's draft from the current version, unless it has local changes.
     pub(crate) async fn open_draft(&self, file: &mut FileGuard<'_>, to_read: bool) -> Result<()> {
         let inode = Arc::clone(&file.inode);
         if file.is_dirty() || file.draft.is_some() && inode.state().is_removed {
@@ -59,7 +59,7 @@ impl Vfs {
         Ok(draft)
     }
 
-    /// Every open asks the cluster, which gives close-to-open consistency between machines.
+    /// Every open queries the cluster, which gives close-to-open consistency between machines.
     pub(crate) async fn open(
         &self,
         number: u64,
@@ -76,7 +76,7 @@ impl Vfs {
         let known = inode.info();
         self.open_draft(&mut file, !truncates && flags.acc_mode() != OpenAccMode::O_WRONLY).await?;
         let current = file.draft()?.info();
-        // The kernel would append at the length that it has cached. This makes it repeat the lookup.
+        // The kernel would append at its cached length, so return `ESTALE` once to make it repeat the lookup.
         let is_retry = self.retrying.get(&thread).is_some();
         self.retrying.remove(&thread);
         if (current.length, current.mtime_ns, current.mode)
@@ -95,7 +95,7 @@ impl Vfs {
             inode.state().read = Some(tokio::time::Instant::now());
         }
         if truncates {
-            // The queue would otherwise store the empty file instead of the content that was closed.
+            // Commit first, or the queue would store the truncated file instead of the content that was closed.
             if file.is_queued {
                 file.commit().await?;
                 (file.is_queued, file.written) = (false, None);
@@ -132,7 +132,7 @@ impl Vfs {
         Ok(count)
     }
 
-    /// Called for each `close`, which gets its result.
+    /// Called for each `close`, which returns this result.
     pub(crate) async fn flush(&self, number: u64, handle: u64) -> Result<()> {
         let mut file = self.lock_file(&self.inodes.get(number)?).await;
         if handle == READER {
@@ -145,7 +145,7 @@ impl Vfs {
         if file.try_queue() { Ok(()) } else { file.commit().await }
     }
 
-    /// Waits for the queue too, but reports only what happened to this file.
+    /// Also drains the write-back queue, but reports only this file's result.
     pub(crate) async fn fsync(&self, number: u64) -> Result<()> {
         let inode = self.inodes.get(number)?;
         if let Ok(path) = self.path(&inode) {
@@ -156,7 +156,7 @@ impl Vfs {
         committed.and(if is_lost { Err(Errno::EIO.into()) } else { Ok(()) })
     }
 
-    /// Called some time after the last `close` and `munmap` of a handle. Nobody gets its result.
+    /// Called some time after the last `close` and `munmap` of a handle. No program sees the result.
     pub(crate) async fn release(&self, number: u64, handle: u64) -> Result<()> {
         let mut file = self.lock_file(&self.inodes.get(number)?).await;
         file.handles = file.handles.saturating_sub(1);

@@ -72,7 +72,7 @@ impl Adapter {
 }
 
 impl Vfs {
-    /// Creates a name. Programs such as rsync and git expect to list it as they spelled it.
+    /// Creates an entry and records its original spelling, which programs such as rsync and git expect in listings.
     async fn created(
         &self,
         name: &OsStr,
@@ -121,7 +121,7 @@ impl Filesystem for Adapter {
         config
             .add_capabilities(needed)
             .map_err(|missing| io::Error::other(format!("the kernel lacks {missing:?}")))?;
-        // The rest only affects speed.
+        // These options only affect performance.
         let _ = config.add_capabilities(InitFlags::FUSE_PARALLEL_DIROPS);
         let _ = config.add_capabilities(InitFlags::FUSE_CACHE_SYMLINKS);
         let _ = config.set_max_write(REQUEST_BYTES);

@@ -1,6 +1,6 @@
-//! What stands between a write and the cluster, for each home: its quota, closed files that are being retried, and discarded
-//! changes. Many programs ignore the result of `close`, so a write that is known to be futile fails at once, and every discard is
-//! kept for `sync DIR` and the exit status. Nothing here affects writes in another home.
+//! Per-home write state: the quota, closed files whose commit is being retried, and discarded changes. Many programs
+//! ignore the result of `close`, so a write that is known to be futile fails at once, and every discard is kept for
+//! `sync DIR` and the exit status. One home's state never affects writes in another.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -19,11 +19,11 @@ use crate::vfs::Vfs;
 
 /// How long a home counts as full after a rejection, if the user may not see its usage.
 const FULL_TIME: Duration = Duration::from_secs(5);
-/// How long opening a file relies on the known usage.
+/// How long `open` relies on the cached usage.
 const USAGE_TIME: Duration = Duration::from_secs(5);
 /// `df` lists every mount, and must not hang on this one.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Further losses are recorded under the path of their home.
+/// The most lost paths recorded per home. Further losses are recorded under the home's root.
 const LOST_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -32,9 +32,9 @@ pub(crate) struct Homes(Mutex<BTreeMap<UserName, Home>>);
 #[derive(Default)]
 struct Home {
     usage: Option<HomeUsage>,
-    /// When the cluster was last asked for the usage, or rejected a change for the quota.
+    /// When the usage was last queried, or a change was rejected for the quota.
     checked: Option<Instant>,
-    /// When it rejected one, unless the usage has been read since.
+    /// When a change was last rejected for the quota, unless the usage has been read since.
     full: Option<Instant>,
     /// The closed files that are being retried, by inode number.
     stuck: BTreeMap<u64, Stuck>,
@@ -76,7 +76,7 @@ impl Homes {
         path.home().map(|name| self.with(name, act))
     }
 
-    /// Notes that a home is full, if that is what an error says.
+    /// Marks the home as full if the error is a quota rejection.
     pub(crate) fn note_error(&self, error: &ClientError) {
         if let ClientError::QuotaExceeded { owner: Some(name) } = error {
             let now = Some(Instant::now());
@@ -97,7 +97,7 @@ impl Homes {
         }
     }
 
-    /// Notes discarded changes. They were queued if their writer was told that `close` succeeded.
+    /// Records discarded changes. `was_queued` means that `close` had already reported success.
     pub(crate) fn note_lost(&self, path: &RemotePath, was_queued: bool) {
         let Some(name) = path.home() else { return };
         self.with(name, |home| {
@@ -109,7 +109,7 @@ impl Homes {
         });
     }
 
-    /// Whether anything was lost in a directory, or with `None` anywhere, since that was last asked.
+    /// Whether there are unreported losses in a directory, or anywhere for `None`. Marks them as reported.
     pub(crate) fn report_losses(&self, directory: Option<&RemotePath>) -> bool {
         let mut has_loss = false;
         for (path, loss) in self.0.lock().values_mut().flat_map(|home| &mut home.lost) {
@@ -120,19 +120,20 @@ impl Homes {
         has_loss
     }
 
-    /// Everything that was lost, reported or not.
+    /// All lost paths, reported or not.
     pub(crate) fn lost(&self) -> Vec<RemotePath> {
         self.0.lock().values().flat_map(|home| home.lost.keys().cloned()).collect()
     }
 
-    /// Whether a draft may fit into its home, as far as that is known.
+    /// Whether a draft fits into its home's quota, according to the cached usage.
     pub(crate) fn has_room(&self, draft: &Draft) -> bool {
         let free = self.at(draft.path(), |home| home.free_bytes()).unwrap_or(u64::MAX);
         free >= BLOCK_BYTES.into() && !draft.exceeds(free)
     }
 
-    /// A closed file that is not stored, and that a change at `path` may rely on. In the same home, that is any file that is being
-    /// retried, unless the change removes such a file. Anywhere else, it must be able to be a copy of what is removed.
+    /// Finds a closed but unstored file that a change at `path` may depend on. In the same home, any file that is being
+    /// retried qualifies, unless the change removes such a file. Otherwise, the file must be a possible copy of
+    /// `removed`.
     pub(crate) fn unstored_before(
         &self,
         path: &RemotePath,
@@ -183,7 +184,7 @@ impl Vfs {
         stuck.flatten().map_or(Ok(()), |errno| Err(errno.into()))
     }
 
-    /// Fails if a file is not worth opening for writing.
+    /// Fails if writes to the file are known to be impossible to store.
     pub(crate) async fn check_storable(&self, draft: &Draft) -> Result<()> {
         self.check_accepting(draft.path())?;
         if let Some(name) = draft.path().home() {
@@ -192,7 +193,7 @@ impl Vfs {
         self.check_room(draft).await
     }
 
-    /// Fails if a draft does not fit into its home's quota. It asks the cluster only to confirm that.
+    /// Fails if a draft exceeds its home's quota. Queries the cluster only to confirm a failure.
     pub(crate) async fn check_room(&self, draft: &Draft) -> Result<()> {
         if self.homes.has_room(draft) {
             return Ok(());

@@ -1,4 +1,5 @@
-//! The inodes that the kernel knows. It may hold millions, so they have no keys and no content: only a name and attributes.
+//! The inode table. The kernel may reference millions of inodes, so each holds only a name and attributes, without keys
+//! or content.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -34,12 +35,12 @@ pub(crate) struct Inode {
 }
 
 pub(crate) struct State {
-    /// Its directory and name; none for the mounted directory, now or in the past.
+    /// Its parent and name; `None` for the mount's root, current or past.
     pub(crate) link: Option<(Arc<Inode>, FileName)>,
     pub(crate) info: InodeInfo,
     /// When the request for `info` began, or when this machine last changed the inode. Older responses are ignored.
     pub(crate) verified: Instant,
-    /// The following times are not stored in the cluster.
+    /// Local only, like the next two times: the cluster does not store them.
     pub(crate) atime_ns: i64,
     pub(crate) ctime_ns: i64,
     /// When a directory's entries last changed; 0 to show its stored time.
@@ -50,9 +51,9 @@ pub(crate) struct State {
     pub(crate) is_removed: bool,
     /// While a file is open, its draft is the only source of `info`.
     pub(crate) is_open: bool,
-    /// Whether `info` has changes that the cluster does not have yet.
+    /// Whether `info` has changes that are not committed yet.
     pub(crate) has_queued_attributes: bool,
-    /// Whether its latest changes were discarded after `close` had succeeded, and no `fsync` of it has said so.
+    /// Whether its latest changes were discarded after `close` had succeeded, and no `fsync` has reported that yet.
     pub(crate) has_lost_changes: bool,
     /// When it was last opened for reading. A file that was closed later may be its copy.
     pub(crate) read: Option<tokio::time::Instant>,
@@ -128,7 +129,7 @@ impl Inode {
         Err(Errno::ESTALE.into())
     }
 
-    /// Takes attributes from a request that began at `asked`.
+    /// Applies attributes from a request that began at `requested_at`, unless newer ones are known.
     pub(crate) fn update(&self, info: InodeInfo, asked: Instant) {
         let mut state = self.state();
         if asked >= state.verified && !state.is_open && !state.has_queued_attributes {
@@ -137,13 +138,13 @@ impl Inode {
         }
     }
 
-    /// Notes that this machine added or removed a name in this directory.
+    /// Records that this machine added or removed an entry in this directory.
     pub(crate) fn entries_changed(&self) {
         let (mut state, now) = (self.state(), now_ns());
         (state.entries_changed_ns, state.ctime_ns, state.cached_tag) = (now, now, 0);
     }
 
-    /// Notes that this machine moved it, or with `None` removed it.
+    /// Records a local move, or a removal for `None`.
     pub(crate) fn moved(&self, link: Option<(Arc<Self>, FileName)>) {
         let mut state = self.state();
         (state.verified, state.ctime_ns, state.is_removed) =
@@ -188,7 +189,7 @@ impl Inodes {
         Ok(self.0.lock().inodes.get(&number).cloned().ok_or(Errno::ESTALE)?)
     }
 
-    /// The inode for a name that a request begun at `asked` has found. With `is_counted`, the kernel must later forget it.
+    /// Finds or creates the inode for a lookup result. `is_counted` adds a kernel reference, which `forget` releases.
     pub(crate) fn child(
         &self,
         (parent, name): (&Arc<Inode>, &FileName),
@@ -247,7 +248,7 @@ impl Inodes {
         (inode, is_new)
     }
 
-    /// Counts another reference by the kernel.
+    /// Increments the kernel's lookup count.
     pub(crate) fn count(&self, inode: &Arc<Inode>) {
         let mut table = self.0.lock();
         let inode = table.inodes.entry(inode.number).or_insert_with(|| Arc::clone(inode));
@@ -265,7 +266,7 @@ impl Inodes {
         };
         let mut state = inode.state();
         state.lookups = state.lookups.saturating_sub(count);
-        // An open file that is still to be committed must be found again.
+        // Keep open and uncommitted files, so that lookups find them again.
         if state.lookups == 0 && !state.is_open {
             table.inodes.remove(&number);
             if let Some(id) = state.info.id.filter(|_| inode.past.is_none()) {

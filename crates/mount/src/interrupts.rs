@@ -1,7 +1,8 @@
-//! Lets a signal end a program that is waiting for the cluster.
+//! FUSE interrupts: lets a signal stop a program that is waiting for the cluster.
 //!
-//! The kernel reports every signal, including the timers and `SIGCHLD` of a program that does not expect `stat` to fail with
-//! `EINTR`. So a request is abandoned only after it has waited, and only for a signal that asks the program to stop.
+//! The kernel reports every signal, including the timers and `SIGCHLD` of a program that does not expect `stat` to fail
+//! with `EINTR`. So a request is abandoned only after it has waited, and only for a signal that asks the program to
+//! stop.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -13,12 +14,12 @@ use tokio::sync::oneshot;
 
 use crate::error::Result;
 
-/// A reachable cluster answers sooner.
+/// How long a request waits before it can be interrupted. A reachable cluster responds sooner.
 const WAIT_MIN: Duration = Duration::from_secs(1);
 /// The kernel adds `SIGKILL` to any signal that ends the program.
 const STOP_SIGNALS: [i32; 5] = [SIGHUP, SIGINT, SIGQUIT, SIGKILL, SIGTERM];
 
-/// The requests that are waiting, and that change nothing.
+/// The read-only requests that are waiting and may be interrupted.
 #[derive(Default)]
 pub(crate) struct Interrupts(Mutex<HashMap<RequestId, Waiting>>);
 
@@ -38,7 +39,7 @@ impl Drop for Registration<'_> {
 }
 
 impl Interrupts {
-    /// Runs an operation that may be dropped at any point.
+    /// Runs a cancellation-safe operation, which an interrupt may abandon with `EINTR`.
     pub(crate) async fn allow<T>(
         &self,
         (request, thread): (RequestId, u32),

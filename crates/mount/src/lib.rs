@@ -61,9 +61,9 @@ pub struct MountOptions {
     pub write_back: bool,
     /// Stores and shows user and group IDs.
     pub owners: bool,
-    /// Lets other local users in.
+    /// Allows access by other local users.
     pub allow_other: bool,
-    /// Parses a name in `.coffer-at`.
+    /// Parses a name in `.coffer-at` as a point in time.
     pub parse_moment: fn(&str) -> Result<Moment, ClientError>,
     /// Shows the user a message that an `errno` cannot carry.
     pub notify: fn(&str),
@@ -76,11 +76,11 @@ pub struct Mount {
     served: JoinHandle<std::io::Result<()>>,
 }
 
-/// Tells a mount how much it can store in a home that has no quota.
+/// Supplies the free space that the mount reports for homes without a quota.
 pub struct FreeSpace(Arc<Vfs>);
 
 impl FreeSpace {
-    /// Sets the number of bytes that the cluster can still take.
+    /// Sets the cluster's free capacity in bytes.
     pub fn set(&self, bytes: u64) {
         self.0.cluster_free_bytes.store(bytes, Ordering::Relaxed);
     }

@@ -1,4 +1,5 @@
-//! Reading directories. An entry's offset derives from its name, so offsets stay valid while other names come and go.
+//! Directory listing. An entry's offset derives from its name, so offsets stay valid when other entries are added or
+//! removed.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::Arc;
@@ -56,7 +57,8 @@ impl Vfs {
             .link
             .as_ref()
             .map_or_else(|| Arc::clone(inode), |(parent, _)| Arc::clone(parent));
-        // These come first: one that is committed meanwhile is then in at least one of the two lists.
+        // List uncommitted files first, so that one that is committed meanwhile appears in at least one of the two
+        // lists.
         let new = self.uncommitted_in(inode.number);
         let uncommitted = new.iter().map(|(name, _)| name.clone()).collect();
         let new = new.into_iter().map(|(name, inode)| Entry::Uncommitted(inode, name));
@@ -104,7 +106,7 @@ impl Vfs {
             }
             directory.next_page(&inode).await?;
         }
-        // After a local change, an entry may be gone. The kernel must not cache it then.
+        // After a local change, an entry may be stale, so the kernel must not cache it.
         let valid = if is_changed(&directory) {
             Duration::ZERO
         } else {
@@ -163,7 +165,7 @@ impl OpenDirectory {
         Ok(())
     }
 
-    /// The cluster keeps no time for changes of a directory's entries, so a differing listing advances it.
+    /// The cluster does not update a directory's mtime when its entries change, so advance it when the listing differs.
     fn note_remote_changes(&self, inode: &Inode) {
         let (mut state, tag) = (inode.state(), self.tag | 1);
         if state.ctime_ns == self.ctime_ns && self.uncommitted.is_empty() {

@@ -1,4 +1,4 @@
-//! Checks the local directory, and turns the ways in which mounting fails into messages with a fix.
+//! Validates the mount point, and turns mount failures into messages that suggest a fix.
 
 use std::io::{self, ErrorKind};
 use std::os::unix::ffi::OsStrExt;

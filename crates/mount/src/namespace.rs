@@ -16,19 +16,19 @@ use crate::vfs::Vfs;
 /// The unlisted directory in the root whose entries are past states of the mount.
 const HISTORY_NAME: &str = ".coffer-at";
 
-/// What a new inode is.
+/// The kind of file to create.
 pub(crate) enum NewFile<'a> {
     /// A regular file that is being opened.
     Open {
         exclusive: bool,
     },
-    /// An empty file, which may stand for a FIFO, socket or device.
+    /// An empty file that may represent a FIFO, socket or device: its type bits and device number.
     Node(Option<(u32, u32)>),
     Symlink(&'a [u8]),
 }
 
 impl Vfs {
-    /// Finds a name for the kernel, which then holds a reference to it.
+    /// Looks up a name, and adds a kernel reference to its inode.
     pub(crate) async fn lookup(&self, parent: u64, name: &FileName) -> Result<Arc<Inode>> {
         match parent {
             ROOT if name.as_str() == HISTORY_NAME => self.inodes.get(HISTORY),
@@ -78,7 +78,7 @@ impl Vfs {
         Ok(Box::pin(self.ask(parent, name, true)).await?.0)
     }
 
-    /// Asks the cluster for a name, and remembers it if it is free.
+    /// Looks a name up in the cluster, and caches the vacancy if it is unused.
     pub(crate) async fn ask(
         &self,
         parent: &Arc<Inode>,
@@ -97,7 +97,7 @@ impl Vfs {
         Ok((inode, lookup))
     }
 
-    /// Fails if the path of a directory has led to another one.
+    /// Fails with `ESTALE` if a directory's path resolved to another inode.
     pub(crate) fn check_directory(
         &self,
         directory: &Inode,
@@ -201,7 +201,7 @@ impl Vfs {
         mode: u32,
         caller: Owner,
     ) -> Result<Arc<Inode>> {
-        // It would show the names of restricted files, and deleted files would stay shared.
+        // A desktop trash folder would expose the names of restricted files, and deleted files would stay shared.
         if parent == ROOT && is_desktop_trash(name) {
             self.notify(format!(
                 "{name} is not created; delete files permanently, and they go to `coffer trash`"

@@ -1,5 +1,5 @@
-//! The drafts of open files. All handles of a file share one draft. It outlives them for as long as it has changes that may still
-//! be stored.
+//! Open files and their drafts (write buffers). All handles of a file share one draft, which outlives them while it has
+//! changes that may still be stored.
 
 use std::collections::HashMap;
 use std::ops::{Deref, DerefMut};
@@ -17,7 +17,7 @@ use crate::error::{Result, errno_of};
 use crate::inode::{CACHE_TIME, Inode};
 use crate::vfs::Vfs;
 
-/// With more files open or queued, `--write-back` commits on `close`.
+/// With more dirty files than this, `--write-back` commits on `close`.
 const QUEUED_MAX: usize = 1024;
 /// The user is warned about a file that gets this many versions within the period.
 const VERSIONS_MAX: u32 = 1000;
@@ -30,7 +30,7 @@ pub(crate) struct OpenFiles {
     files: Mutex<HashMap<u64, Shared>>,
     /// The path of each file with uncommitted changes.
     dirty: Mutex<HashMap<u64, RemotePath>>,
-    /// With `--write-back`: something is waiting for the next batch.
+    /// With `--write-back`: wakes the batch committer.
     pub(crate) queued: Notify,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct OpenFile {
     pub(crate) written: Option<Instant>,
     /// With `--write-back`: it was closed, and is waiting for its commit.
     pub(crate) is_queued: bool,
-    /// Its key among the uncommitted new files.
+    /// Its key in `Vfs::uncommitted`, while the file is new.
     pub(crate) new_name: Option<(u64, String)>,
     pub(crate) failed_at: Option<Instant>,
     /// Why its last commit failed, if retrying is unlikely to help. Writes then fail too.
@@ -73,7 +73,8 @@ pub(crate) struct OpenFile {
     versions: (Instant, u32),
 }
 
-/// Exclusive access to a file. Dropping it publishes the draft's attributes, and forgets a draft that nobody needs.
+/// Exclusive access to a file. Dropping it publishes the draft's attributes, and frees the draft if it is clean and
+/// closed.
 pub(crate) struct FileGuard<'a> {
     vfs: &'a Vfs,
     file: OwnedMutexGuard<OpenFile>,
@@ -144,7 +145,7 @@ impl FileGuard<'_> {
         Err(error.into())
     }
 
-    /// Commits a change whose caller gets the result. If the draft has no other changes or users, a failure takes it back.
+    /// Commits a change synchronously. If the draft has no other changes or handles, a failure reverts it.
     pub(crate) async fn commit_or_revert(&mut self) -> Result<()> {
         if self.was_dirty || self.handles > 0 {
             return self.commit().await;
@@ -185,8 +186,7 @@ impl FileGuard<'_> {
         result
     }
 
-    /// With `--write-back`, leaves the commit to the background, unless too much is waiting there or the quota is full.
-    /// Returns whether it did.
+    /// With `--write-back`, queues the commit unless the queue or the quota is full. Returns whether it was queued.
     pub(crate) fn try_queue(&mut self) -> bool {
         let vfs = self.vfs;
         let has_room = vfs.options.write_back
@@ -218,7 +218,7 @@ impl FileGuard<'_> {
         let mut state = inode.state();
         if self.was_dirty || draft.is_dirty() {
             state.verified = std::time::Instant::now();
-            // The kernel's cache has this machine's own writes.
+            // The page cache already has this machine's writes, so it stays valid.
             if state.cached_tag == state.info.version_tag {
                 state.cached_tag = info.version_tag;
             }
@@ -287,7 +287,7 @@ impl Vfs {
         self.guard(shared.lock_owned().await)
     }
 
-    /// The same for a file that is open or has changes.
+    /// Locks a file by inode number, if it is open or dirty.
     pub(crate) async fn lock_known_file(&self, number: u64) -> Option<FileGuard<'_>> {
         let shared = self.files.files.lock().get(&number).cloned()?;
         Some(self.guard(shared.lock_owned().await))

@@ -1,5 +1,5 @@
-//! With `--write-back`: attribute changes of the directories that this mount has just created. `tar`, `cp -a` and `rsync` make
-//! several for each directory, and each would otherwise wait behind the queued files.
+//! Write-back queue for the attributes of directories that this mount has just created. `tar`, `cp -a` and `rsync`
+//! change them several times per directory, and each change would otherwise wait behind the queued files.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::inode::Inode;
 use crate::vfs::Vfs;
 
-/// With more directories waiting, a change is stored at once.
+/// With more directories queued than this, changes are committed synchronously.
 const QUEUED_MAX: usize = 1024;
 
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub(crate) struct QueuedAttributes {
 }
 
 impl Vfs {
-    /// Shows a change at once and leaves storing it to the background, if it may. Returns whether it did.
+    /// Applies a change locally and queues its commit, if it is eligible. Returns whether it was queued.
     pub(crate) fn try_queue_attributes(&self, directory: &Arc<Inode>, change: &AttrChange) -> bool {
         let mut changes = self.queued_attributes.changes.lock();
         let has_room = changes.len() < QUEUED_MAX || changes.contains_key(&directory.number);

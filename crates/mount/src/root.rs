@@ -1,4 +1,5 @@
-//! The mounted directory. The mount follows it when it is renamed, and never takes another directory at its path for it.
+//! The mount's root directory. The mount follows it across renames, and never confuses it with another directory at its
+//! old path.
 
 use coffer_client::{Anchor, ClientError, InodeInfo, Session};
 use coffer_model::name::RemotePath;
@@ -9,7 +10,7 @@ use crate::vfs::Vfs;
 
 pub(crate) struct Root {
     path: Mutex<RemotePath>,
-    /// None if it cannot move.
+    /// Tracks the directory across renames; `None` if it cannot move.
     anchor: Option<Anchor>,
 }
 
@@ -36,7 +37,7 @@ impl Root {
 }
 
 impl Vfs {
-    /// Looks for the mounted directory after a path has failed. Returns whether it has moved.
+    /// Relocates the mounted directory after a path lookup has failed. Returns whether it had moved.
     pub(crate) async fn follow_root(&self) -> bool {
         let Some(anchor) = &self.root.anchor else { return false };
         let old = self.root.path();

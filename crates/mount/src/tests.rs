@@ -1,4 +1,4 @@
-//! Mounts on the in-memory cluster, without FUSE. [`Machine`] makes the requests that the kernel would.
+//! Tests mounts against the in-memory cluster, without FUSE. [`Machine`] simulates the kernel's requests.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,7 +36,6 @@ const MODES: [Mode; 2] = [Mode::Default, Mode::WriteBack];
 
 struct Machine(Vfs);
 
-/// An open file.
 struct File {
     inode: Arc<Inode>,
     handle: u64,
@@ -126,7 +125,7 @@ impl Machine {
         flushed
     }
 
-    /// Writes a file as a program that checks every result.
+    /// Writes a file, checking the results of `open`, `write` and `close`.
     async fn write(&self, at: &str, flags: i32, bytes: &[u8]) -> Result<(), Errno> {
         let file = self.open(at, flags).await?;
         let written = self.append(&file, bytes).await;
@@ -176,7 +175,7 @@ impl Machine {
         self.call(async |vfs| vfs.sync_directory(self.resolve(at).await?).await).await
     }
 
-    /// Lets time pass, and does the mount's background work.
+    /// Advances time and runs the mount's background commits.
     async fn wait(&self, seconds: u64) {
         self.0.commit_batch().await;
         tokio::time::advance(Duration::from_secs(seconds)).await;
@@ -190,11 +189,11 @@ impl Machine {
     }
 }
 
-/// Ada and Bob, who can write in `/ada/p`.
+/// A cluster with Ada and Bob, who can both write in `/ada/p`.
 struct World {
     cluster: TestCluster,
     ada: Session,
-    /// Ada's second machine, which mounts nothing unless a test says so.
+    /// Ada's second session, for changes from outside the mount.
     other: Session,
     bob: Session,
 }
@@ -237,7 +236,7 @@ impl World {
         self.other.change_group(&team, &add).await.unwrap();
     }
 
-    /// Leaves this much of Ada's quota.
+    /// Sets Ada's quota so that `bytes` remain free.
     async fn leave_room(&self, bytes: u64) {
         let used = self.other.usage().await.unwrap().used_bytes;
         self.cluster.set_quota(&self.ada, Some(used + bytes));

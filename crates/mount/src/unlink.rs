@@ -78,7 +78,7 @@ impl Vfs {
         };
         let (old, new) = paths()?;
         if old.home() != new.home() {
-            // This makes programs copy the item and remove the original.
+            // `EXDEV` makes programs copy the item and remove the original.
             self.movable(from, to, no_replace).await?;
             return Err(Errno::EXDEV.into());
         }
@@ -89,7 +89,7 @@ impl Vfs {
             return Ok(source);
         }
         self.check_replacement_stored(&new, target.as_deref())?;
-        // The old content may go only once the new content is stored.
+        // Commit the new content before the rename replaces the old.
         let mut file = self.lock_file(&source).await;
         let was_dirty = file.is_dirty();
         file.commit().await?;
@@ -105,7 +105,7 @@ impl Vfs {
         let (_shared, _exclusive) = if source.info().kind == Kind::Directory {
             drop(shared);
             let exclusive = self.paths.write().await;
-            // They are stored by path, and more may have been queued meanwhile.
+            // Queued attributes are stored by path, and more may have been queued meanwhile.
             self.commit_attributes().await?;
             (None, Some(exclusive))
         } else {
@@ -136,7 +136,7 @@ impl Vfs {
         Ok(source)
     }
 
-    /// What is stored under a name, if a program may remove it.
+    /// The stored inode under a name. Fails if removing it would affect an access list.
     async fn removable(&self, (parent, name): Name<'_>) -> Result<Arc<Inode>> {
         let (inode, lookup) = Box::pin(self.ask(parent, name, false)).await?;
         if let Some(risk) = self.session.removal_risk(&lookup) {
@@ -145,7 +145,7 @@ impl Vfs {
         Ok(inode.ok_or(Errno::ENOENT)?)
     }
 
-    /// What a rename moves and what it replaces, if a program may do that.
+    /// The source and target inodes of a rename. Fails if it would affect an access list.
     async fn movable(
         &self,
         from: Name<'_>,
@@ -170,7 +170,8 @@ impl Vfs {
         Ok((source, target))
     }
 
-    /// With `--write-back`, `close` succeeds before a file is stored, and a program may then remove what that file replaces.
+    /// Fails if an unstored file may be the replacement of what is being removed. With `--write-back`, `close` succeeds
+    /// before a file is stored, and a program may then remove the original.
     fn check_replacement_stored(&self, path: &RemotePath, removed: Option<&Inode>) -> Result<()> {
         let unstored = self.homes.unstored_before(path, removed);
         let Some((unstored, errno)) = unstored.filter(|_| self.options.write_back) else {
@@ -180,7 +181,7 @@ impl Vfs {
         Err(errno.into())
     }
 
-    /// Locks an inode that is about to lose its name.
+    /// Locks an inode that is about to be unlinked.
     async fn prepare_removal(&self, inode: &Arc<Inode>) -> Result<FileGuard<'_>> {
         if !self.uncommitted_in(inode.number).is_empty() {
             return Err(Errno::ENOTEMPTY.into());

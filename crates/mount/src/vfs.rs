@@ -25,7 +25,7 @@ use crate::root::Root;
 
 /// The capacity of each cache below.
 const CACHED_MAX: usize = 4096;
-/// How long `--write-back` assumes that nobody else adds names to a directory that it created.
+/// How long `--write-back` assumes that no other client adds entries to a directory that this mount created.
 const OWN_DIRECTORY_TIME: Duration = Duration::from_secs(60);
 /// A relative time such as `3h` keeps its revision until it has been unused for this long.
 const MOMENT_IDLE_TIME: Duration = Duration::from_secs(60);
@@ -46,13 +46,13 @@ pub(crate) struct Vfs {
     pub(crate) queued_attributes: QueuedAttributes,
     pub(crate) directories: Mutex<HashMap<u64, Arc<tokio::sync::Mutex<OpenDirectory>>>>,
     pub(crate) next_handle: AtomicU64,
-    /// New files that only this machine knows, by directory and name.
+    /// New files that are not committed yet, by directory and name.
     pub(crate) uncommitted: Mutex<BTreeMap<(u64, String), Arc<Inode>>>,
-    /// The latest free name that was seen in each directory.
+    /// The latest lookup of an unused name in each directory, which creates reuse.
     pub(crate) vacancies: BoundedCache<u64, Arc<Vacancy>>,
     /// With `--write-back`: hashes of all names ever used in the directories that this mount created.
     pub(crate) own_directories: BoundedCache<u64, Arc<Mutex<HashSet<u64>>>>,
-    /// The names in `.coffer-at` that are in use.
+    /// The sessions of the `.coffer-at` entries in use.
     pub(crate) moments: BoundedCache<FileName, Session>,
     /// Threads whose `open` was answered with `ESTALE`, which the kernel retries only once.
     pub(crate) retrying: BoundedCache<u32, ()>,
@@ -112,7 +112,8 @@ impl Vfs {
         Ok(())
     }
 
-    /// After a failed lookup the kernel asks again at once. That must not wait for the cluster a second time.
+    /// Fails fast just after an outage. The kernel retries a failed lookup at once, which must not wait for a second
+    /// timeout.
     pub(crate) fn check_reachable(&self) -> Result<()> {
         if self.outage.lock().is_some_and(|at| at.elapsed() < CACHE_TIME) {
             return Err(Errno::EIO.into());
@@ -127,7 +128,7 @@ impl Vfs {
         }
     }
 
-    /// The `errno` for a failure. The user is told what that number cannot say.
+    /// Maps a failure to an `errno`, and notifies the user of details that the number cannot convey.
     pub(crate) async fn errno(&self, error: Error) -> Errno {
         let errno = match error {
             Error::Errno(errno) => errno,

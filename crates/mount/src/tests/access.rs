@@ -1,4 +1,4 @@
-//! No request ends an access list, or lets more users read restricted content.
+//! No file system call removes an access list, or exposes restricted content to more users.
 
 use super::*;
 

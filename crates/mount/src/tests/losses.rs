@@ -1,4 +1,4 @@
-//! Who is told when a write cannot be stored.
+//! How writes that cannot be stored are reported.
 
 use coffer_client::testing::Outage;
 

@@ -14,7 +14,7 @@ use super::*;
 
 const SEEDS: u64 = 24;
 const STEPS: usize = 60;
-/// Both mount `/`. Only Bob uses his own home, which has no quota.
+/// Both users mount `/`. Only Bob uses his own home, which has no quota.
 const DIRECTORIES: [&str; 3] = ["ada/p", "ada/p/d", "bob"];
 
 #[derive(Debug)]
@@ -104,7 +104,7 @@ impl Run {
         result.is_ok()
     }
 
-    /// Nothing that happens in Ada's home may show in Bob's.
+    /// Failures in Ada's home must not affect Bob's.
     fn check_independent(&self, at: &str, result: Result<(), Errno>) {
         let is_expected = matches!(result, Ok(()) | Err(Errno::EEXIST | Errno::EIO));
         assert!(is_expected || !at.starts_with("bob"), "{}", self.log.join("\n"));
@@ -154,7 +154,8 @@ impl Run {
         }
     }
 
-    /// Saves as an editor does. Once the rename succeeds, the new content is stored, and this mount's old content is unwanted.
+    /// Saves by renaming a temporary file. Once the rename succeeds, the new content must be stored, and this mount's
+    /// pending writes to the old file are obsolete.
     async fn replace(&mut self, who: usize, step: usize, at: String) {
         let (temporary, open) = (format!("{at}.{step}"), self.users[who].open.len());
         let is_in_use = self.users[who].open.iter().any(|(_, open, _)| *open == at);
@@ -202,7 +203,7 @@ impl Run {
                 format!("{room} bytes of quota left")
             }
             _ => {
-                // These changes need room themselves.
+                // Lift the quota, because these changes need space themselves.
                 self.world.cluster.set_quota(&self.world.ada, None);
                 format!("no quota, {}", self.change_tree(kind).await)
             }
@@ -312,5 +313,5 @@ async fn every_write_is_stored_or_reported() {
         let counts = Box::pin(run.finish()).await;
         (stored, lost) = (stored + counts.0, lost + counts.1);
     }
-    assert!(stored > lost && lost > 0, "the runs meet both outcomes: {stored} stored, {lost} lost");
+    assert!(stored > lost && lost > 0, "the runs must cover both outcomes: {stored} stored, {lost} lost");
 }

@@ -1,4 +1,4 @@
-//! Exclusive names, conflict copies and the mounted directory's own name.
+//! Exclusive creation, conflict copies and renames of the mounted directory.
 
 use super::*;
 
