@@ -1,4 +1,4 @@
-//! Where this machine is reached: its addresses in networks that people have of their own, the likeliest first.
+//! Selects the private network addresses that this peer advertises, most likely to be reachable first.
 
 use std::net::SocketAddr;
 
@@ -6,7 +6,7 @@ use coffer_client::transport::own_network;
 use coffer_discovery::{Interface, Use, interfaces};
 use coffer_proto::ADDRESSES_PER_PEER;
 
-/// The addresses to tell others. Loopback is one only if the gateway is there too.
+/// The addresses to advertise. Loopback is included only if the gateway is on loopback too.
 pub(crate) fn reachable(listen: SocketAddr, with_loopback: bool) -> Vec<String> {
     if !listen.ip().is_unspecified() {
         return vec![listen.to_string()];
@@ -21,7 +21,7 @@ fn chosen(interfaces: &[Interface], listen: SocketAddr, with_loopback: bool) -> 
         is_family && is_told && own_network(interface.address)
     };
     let mut found: Vec<&Interface> = interfaces.iter().filter(fits).collect();
-    // A tunnel or a bridge to containers leads few others here.
+    // Tunnels and container bridges are reachable by few peers, so they go last.
     found.sort_by_key(|interface| (interface.used_for != Use::Network, interface.address));
     let address = |it: &Interface| SocketAddr::new(it.address, listen.port()).to_string();
     found.into_iter().take(ADDRESSES_PER_PEER).map(address).collect()

@@ -1,5 +1,4 @@
-//! Tells the local network where the gateway is that this machine uses. A network in which that gateway does not answer is told
-//! nothing.
+//! Announces this machine's gateway over mDNS, only on networks from which that gateway responds.
 
 use std::time::Duration;
 
@@ -12,15 +11,15 @@ use coffer_service::process::shutdown::Shutdown;
 use tokio::net::lookup_host;
 use tokio::time::{sleep, timeout};
 
-/// Machines that announce one gateway; more would only make noise.
+/// Maximum machines that announce the same gateway.
 const ANNOUNCERS_MAX: usize = 3;
-/// How long the others are listened to, and how often.
+/// Duration and interval of the scan for other announcers.
 const LISTEN_FOR: Duration = Duration::from_secs(2);
 const LISTEN_EVERY: Duration = Duration::from_secs(60);
-/// How long the gateway may take to answer, and the pause before it is asked again.
+/// Timeout of the gateway probe, and the delay before a retry.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
 
-/// Announces the session's gateway, if it has a private address, in whichever network this machine is, until `shutdown`.
+/// Announces the session's gateway until `shutdown`, if it has a private address. Restarts when the network changes.
 pub async fn announce_gateway(session: Session, shutdown: Shutdown) {
     loop {
         let network = interfaces();
@@ -32,7 +31,7 @@ pub async fn announce_gateway(session: Session, shutdown: Shutdown) {
     }
 }
 
-/// Announces until it is dropped.
+/// Announces on the current network until the future is dropped.
 async fn in_one_network(session: &Session) {
     while !matches!(timeout(ANSWER_WITHIN, session.status()).await, Ok(Ok(_))) {
         sleep(ANSWER_WITHIN).await;
@@ -40,7 +39,7 @@ async fn in_one_network(session: &Session) {
     let mut own: Option<(Announcement, Announcing)> = None;
     loop {
         if let Some((announcement, reach)) = what_to_announce(session).await {
-            // The session may have gone on to another gateway.
+            // The session may have failed over to another gateway.
             own.take_if(|(announced, _)| *announced != announcement);
             let name = own.as_ref().map(|(_, own)| own.instance.as_str());
             if has_enough_announcers(&announcement, name).await {
@@ -56,7 +55,8 @@ async fn in_one_network(session: &Session) {
     }
 }
 
-/// Whether enough others say the same. Of too many, those with the lowest names go on.
+/// Whether enough other machines announce the same gateway. If there are too many, those with the lowest instance names
+/// continue.
 async fn has_enough_announcers(announcement: &Announcement, own_name: Option<&str>) -> bool {
     let heard = browse(LISTEN_FOR, |id| *id == announcement.cluster).await.unwrap_or_default();
     let before = heard.iter().filter(|it| {
@@ -67,7 +67,7 @@ async fn has_enough_announcers(announcement: &Announcement, own_name: Option<&st
 
 async fn what_to_announce(session: &Session) -> Option<(Announcement, Reach)> {
     let (server, server_name) = session.gateway();
-    // A name is looked up by whoever hears it; what it means here says whether it is one of this network.
+    // Resolve the name only to check that it is on this network; receivers resolve it themselves.
     let address = lookup_host(&server).await.ok()?.next()?;
     let own = leading_to(address).filter(|_| own_network(address.ip()))?;
     let containers = interfaces().into_iter().filter(|it| it.used_for == Use::Containers);

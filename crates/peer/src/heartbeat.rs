@@ -1,4 +1,4 @@
-//! Says again and again that this machine is there, where it is reached, and which files it has.
+//! The peer's heartbeat: periodically reports its liveness, addresses and cached files to the cluster.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,14 +17,14 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::PeerOptions;
 use crate::addresses::reachable;
 
-/// The shortest pause between two calls, whatever the cluster asks for.
+/// Minimum heartbeat interval, whatever the cluster requests.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-/// How long the cluster may take to answer. Then it is called again.
+/// Timeout of one heartbeat, after which it is retried.
 const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-/// When to call where nobody has said so.
+/// Heartbeat interval when the cluster has not specified one.
 const NEXT: Duration = Duration::from_secs(5);
 
-/// The cluster's time, as of the last answer.
+/// The cluster's time from the last response, and when it was received.
 #[derive(Default)]
 pub(crate) struct Clock(Mutex<Option<(u64, Instant)>>);
 
@@ -34,7 +34,7 @@ impl Clock {
         *self.0.lock() = known;
     }
 
-    /// What time it is for callers: also that of the cluster, should this machine's clock be wrong.
+    /// The current time for ticket checks: the local clock, and the cluster's in case the local one is wrong.
     pub(crate) fn present(&self) -> Present {
         let own = coffer_service::clock::since_epoch();
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -44,7 +44,7 @@ impl Clock {
     }
 }
 
-/// What is said.
+/// The state from which heartbeats are built.
 pub(crate) struct Heartbeat {
     pub(crate) session: Session,
     pub(crate) options: PeerOptions,
@@ -56,7 +56,7 @@ pub(crate) struct Heartbeat {
 }
 
 impl Heartbeat {
-    /// Calls until it is time to stop, and says goodbye; or until the session has ended.
+    /// Sends heartbeats until shutdown, then deregisters. Fails if the session ends.
     pub(crate) async fn run(mut self, shutdown: Shutdown) -> Result<(), ClientError> {
         loop {
             let network = interfaces();
@@ -68,9 +68,9 @@ impl Heartbeat {
         }
     }
 
-    /// Calls with the present addresses until the cluster refuses for good.
+    /// Sends heartbeats with the current addresses until a permanent error.
     async fn repeat(&mut self) -> ClientError {
-        // The files that the leader knows of.
+        // The file list that the leader has acknowledged.
         let mut told = None;
         let mut is_refused = false;
         loop {
@@ -83,7 +83,7 @@ impl Heartbeat {
                     self.clock.learn(answer.time_ms);
                     (told, is_refused) = (answer.known.then_some(files), false);
                     if !answer.known && !is_changed {
-                        // A new leader is told of the files at once.
+                        // A new leader lacks the file list, so resend it immediately.
                         continue;
                     }
                     Duration::from_millis(answer.next_ms.into()).clamp(PAUSE_MIN, NEXT * 12)
@@ -96,13 +96,13 @@ impl Heartbeat {
                 }
                 Ok(Err(error)) => return error,
                 Err(_) => {
-                    // A router may have forgotten the connection while this machine slept.
+                    // A router may have dropped the connection while this machine was suspended.
                     self.session.reconnect();
                     PAUSE_MIN
                 }
             };
             tokio::select! {
-                // A new file is told of at once.
+                // Report a cache change immediately.
                 Ok(()) = self.cache.changed() => {}
                 () = sleep(next) => {}
             }
@@ -111,7 +111,7 @@ impl Heartbeat {
 
     async fn leave(&self) -> Result<(), ClientError> {
         let request = self.request(&[], None, true);
-        // Who does not hear it finds out by itself.
+        // Best effort: otherwise the leader expires this peer.
         let _ = timeout(ANSWER_WITHIN, self.session.heartbeat(request)).await;
         Ok(())
     }

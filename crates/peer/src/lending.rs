@@ -1,4 +1,4 @@
-//! Disk space that this machine lends: sealed copies of folders, which it brings up to date again and again.
+//! Lent disk space: keeps encrypted replicas of directories on this machine, and refreshes them periodically.
 
 use std::io;
 use std::path::Path;
@@ -14,14 +14,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::PeerOptions;
 
-/// How often new files are looked for.
+/// Interval between scans for new files.
 const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// How often the storage nodes are asked whether they still have everything.
+/// Interval between checks that the storage nodes still have every lent chunk.
 const RESTORE_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// The same after they did not answer. Each time reads all copies.
+/// Retry delay for that check after a temporary error. Each attempt reads all local replicas.
 const RESTORE_AGAIN: Duration = Duration::from_secs(3600);
 
-/// What is lent.
+/// The lending task's configuration.
 pub(crate) struct Lending {
     share: Option<Share>,
     download_bytes_per_second: u64,
@@ -32,11 +32,11 @@ struct Share {
     _serving: Serving,
     bytes: u64,
     paths: Vec<RemotePath>,
-    /// What was there at the start.
+    /// The cache's contents at startup.
     state: CacheState,
 }
 
-/// How many bytes are free where a folder lies, or will.
+/// Free bytes on the volume that contains `dir`, which need not exist yet.
 pub fn free_bytes(dir: &Path) -> u64 {
     let there = dir.ancestors().find(|above| above.is_dir());
     let volume = there.and_then(|there| statvfs(there).ok());
@@ -44,7 +44,7 @@ pub fn free_bytes(dir: &Path) -> u64 {
 }
 
 impl Lending {
-    /// Prepares the folder of copies. Refuses to lend more than there is.
+    /// Opens the replica directory. Fails if there is not enough free space for the lent size.
     pub(crate) fn open(session: &Session, options: &PeerOptions) -> io::Result<Self> {
         let download_bytes_per_second = options.download_bytes_per_second;
         let lend = options.lend.clone().zip(session.peer_cache());
@@ -67,12 +67,12 @@ impl Lending {
         Ok(Self { share: Some(share), download_bytes_per_second })
     }
 
-    /// Where the copies are.
+    /// The cache of lent chunks, if lending is enabled.
     pub(crate) fn cache(&self) -> Option<Arc<ChunkCache>> {
         self.share.as_ref().map(|share| Arc::clone(&share.cache))
     }
 
-    /// Begins to copy, and says what is there.
+    /// Starts replicating, and returns a receiver for the cache's contents.
     pub(crate) fn run(self, session: Session, shutdown: &Shutdown) -> watch::Receiver<CacheState> {
         let (state, known) = watch::channel(CacheState::default());
         if let Some(share) = self.share {

@@ -1,9 +1,9 @@
-//! A user's machine that takes part: it says that it is online, gives sealed chunks to people who may read them, and keeps whole
-//! copies of folders where its user lends disk space. It holds no chunk that its user may not read, takes none from others, and
+//! A peer: a user's machine that reports its presence, serves encrypted chunks to authorised readers, and can lend disk
+//! space for complete replicas of directories. It holds only chunks that its user may read, accepts no uploads and
 //! signs no receipts.
 //!
-//! What it checks before it gives a chunk is what a storage node checks (`coffer_tickets`), with a session proof that is good for
-//! this machine only, and a metadata member's word on the session that is never older than two seconds.
+//! It authorises a read as a storage node does (`coffer_tickets`), with a session proof bound to this peer and a
+//! metadata member's confirmation of the session that is at most two seconds old.
 
 mod addresses;
 mod announcement;
@@ -41,49 +41,46 @@ pub use crate::lending::free_bytes;
 use crate::serve::PeerChunks;
 use crate::sessions::{DescriptorKeys, watch_sessions};
 
-/// The port where nothing else is asked for. One that is taken is no obstacle: the cluster tells callers which it is.
+/// The default port. If it is taken, a free one is used, since callers learn the port from the cluster.
 pub const PORT: u16 = 7427;
-/// How long requests that are under way at the end may take.
+/// How long requests in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often another process may hold the folder when this one begins: commands look whether somebody serves it.
+/// Attempts to lock the cache at startup. Other commands lock it briefly to test whether a peer is running.
 const LOCK_ATTEMPTS: u32 = 10;
 const LOCK_PAUSE: Duration = Duration::from_millis(50);
-/// For how long a member's word on a session counts.
+/// How long a member's confirmation of a session is valid.
 const BELIEVED_FOR: Duration = Duration::from_secs(2);
-/// How often the cache is looked through.
+/// Interval between cache scans and evictions.
 const TIDY_EVERY: Duration = Duration::from_secs(5);
 
-/// What a machine does for others.
+/// A peer's configuration.
 #[derive(Clone, Debug)]
 pub struct PeerOptions {
-    /// What its user calls it.
+    /// The machine's display name.
     pub device: String,
-    /// Where it is reached; port 0 takes a free one.
+    /// Listen address; port 0 picks a free one.
     pub listen: SocketAddr,
-    /// Whether everybody may see it who is logged in.
+    /// Whether all logged-in users can see it.
     pub visible: bool,
-    /// Whether it is seen by its own user only, and serves nobody else.
+    /// Whether only its own user can see and use it.
     pub hidden: bool,
-    /// How many bytes of chunks it keeps.
+    /// Size limit of the chunk cache.
     pub cache_bytes: u64,
-    /// How many bytes a second it gives at most; 0: as many as it can.
+    /// Rate limit for serving chunks; 0 is unlimited.
     pub upload_bytes_per_second: u64,
-    /// The same for copies that it fetches.
+    /// Rate limit for fetching lent replicas; 0 is unlimited.
     pub download_bytes_per_second: u64,
-    /// How much room it lends, and for which folders.
+    /// The bytes to lend, and the directories to replicate.
     pub lend: Option<(u64, Vec<RemotePath>)>,
 }
 
-/// Why a machine cannot take part.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
     #[error(transparent)]
     Client(#[from] ClientError),
     #[error("cannot use {}", path.display())]
     Folder {
-        /// The folder.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -95,9 +92,7 @@ pub enum PeerError {
     Tls(#[from] TlsError),
     #[error("cannot listen on {address}")]
     Listen {
-        /// Where.
         address: SocketAddr,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -105,14 +100,14 @@ pub enum PeerError {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// A machine that is ready, and where it is reached.
+/// Passed to the caller once the peer is listening.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ready {
-    /// The port.
+    /// The bound address.
     pub address: SocketAddr,
 }
 
-/// Takes part until `shutdown`, or until the session ends, which gives [`ClientError::SessionExpired`].
+/// Runs the peer until `shutdown`. Returns [`ClientError::SessionExpired`] if the session ends first.
 pub async fn run(
     session: Session,
     options: PeerOptions,
@@ -124,7 +119,7 @@ pub async fn run(
     let failed = |source| PeerError::Folder { path: dir.clone(), source };
     let cache = Arc::new(cache);
     let _serving = serve_alone(&cache).await.map_err(failed)?.ok_or(PeerError::Running)?;
-    // Before commands look how much room there is.
+    // Apply the size limit before other commands check the cache's free space.
     cache.tidy(options.cache_bytes, SystemTime::now()).map_err(failed)?;
 
     let files = peer_certificate_into(&dir.join("tls"), &session.certificate())?;
@@ -196,7 +191,7 @@ async fn serve_alone(cache: &ChunkCache) -> io::Result<Option<coffer_client::Ser
     Ok(None)
 }
 
-/// Looks through the cache again and again, makes room, and says what is there.
+/// Periodically scans the cache, evicts chunks over the limit and publishes its contents.
 async fn tidy(
     cache: Arc<ChunkCache>,
     limit: u64,

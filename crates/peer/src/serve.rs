@@ -1,4 +1,4 @@
-//! The one call that this machine answers: a chunk, for somebody who may read it.
+//! The peer's chunk service: serves one chunk per call to authorised readers, and rejects uploads.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,19 +14,19 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
-/// Chunks that are read and on their way at a time: each is a megabyte of memory.
+/// Maximum concurrent chunk reads; each takes 1 MiB of memory.
 pub(crate) const READS_MAX: usize = 32;
-/// How long a caller waits until its chunk is on its way, at most. With the two seconds that a member's word counts, nobody is
-/// served for longer than five who must not be.
+/// Maximum wait for a read permit and the rate limit. With the two-second session confirmation, a revoked caller is
+/// served for at most five seconds.
 const TURN_WITHIN: Duration = Duration::from_secs(3);
-/// What it is told to wait then.
+/// Retry hint for an overloaded caller.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
 
-/// The chunks of this machine.
+/// Serves chunks from the local caches.
 pub(crate) struct PeerChunks {
     pub(crate) authorizer: Authorizer,
     pub(crate) caches: Vec<Arc<ChunkCache>>,
-    /// The only one who is served; none: whoever may read.
+    /// If set, only this user is served.
     pub(crate) only: Option<PrincipalId>,
     pub(crate) limit: RateLimit,
     pub(crate) reading: Arc<Semaphore>,

@@ -1,4 +1,4 @@
-//! Whose calls this machine serves: it asks the metadata members every second whether those sessions are still open.
+//! Revocation checks: polls the metadata members every second for whether the callers' sessions are still open.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,13 +12,13 @@ use coffer_service::process::shutdown::Shutdown;
 use coffer_tickets::{MemberKeys, Sessions};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How often members are asked, and how long they may take.
+/// Interval and timeout of the session check.
 const ASK_EVERY: Duration = Duration::from_secs(1);
 const ANSWER_WITHIN: Duration = Duration::from_millis(1500);
-/// How often it is looked whether the cluster has other members.
+/// Interval between descriptor refreshes.
 const FOLLOW_EVERY: Duration = Duration::from_secs(60);
 
-/// The keys of the members, as the session knows them.
+/// The members' keys, from the session's descriptor.
 pub(crate) struct DescriptorKeys(pub(crate) Session);
 
 impl MemberKeys for DescriptorKeys {
@@ -27,14 +27,14 @@ impl MemberKeys for DescriptorKeys {
     }
 }
 
-/// Asks about the sessions that are served, until it is time to stop.
+/// Checks the callers' sessions until shutdown.
 pub(crate) async fn watch_sessions(session: Session, served: Arc<Sessions>, shutdown: Shutdown) {
     let mut followed = Instant::now();
     loop {
         if followed.elapsed() >= FOLLOW_EVERY {
             followed = Instant::now();
             if let Err(error) = session.follow_descriptor().await {
-                tracing::debug!(%error, "nobody says who belongs to the cluster");
+                tracing::debug!(%error, "cannot refresh the cluster descriptor");
             }
         }
         if ask(&session, &served).await && !shutdown.is_cancelled() {
@@ -48,7 +48,7 @@ pub(crate) async fn watch_sessions(session: Session, served: Arc<Sessions>, shut
     }
 }
 
-/// Asks about some sessions, and says whether there are more.
+/// Checks one batch of sessions. Returns whether more remain.
 async fn ask(session: &Session, served: &Sessions) -> bool {
     let (question, has_more) = served.question(Instant::now());
     let callers: Vec<pb::ServedCaller> = question
@@ -69,7 +69,7 @@ async fn ask(session: &Session, served: &Sessions) -> bool {
             has_more
         }
         Ok(Err(error)) => {
-            tracing::debug!(%error, "no member says which sessions are open");
+            tracing::debug!(%error, "cannot check the callers' sessions");
             false
         }
         Err(_) => false,
