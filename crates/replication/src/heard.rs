@@ -1,33 +1,31 @@
-//! What the answers of several nodes come to. A node that did not answer may have the chunk or not, which is something
-//! else than that it said "not here".
+//! Quorum counting over the responses of storage nodes. A node that did not respond may or may not have the chunk,
+//! which differs from a node that reported it absent.
 
 use bytes::Bytes;
 use coffer_proto::v1 as pb;
 
-/// What is known of a chunk.
+/// Whether a quorum of nodes has a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Presence {
-    /// As many nodes as it takes have it.
     Here,
-    /// Fewer have it, whatever those would say that did not answer.
+    /// No quorum is possible, whatever the remaining nodes respond.
     NotHere,
-    /// Those that did not answer decide.
+    /// The outcome depends on nodes that have not responded.
     Unknown,
 }
 
-/// What the nodes that may have one chunk have said.
+/// The responses for one chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Heard {
-    /// How many may have it, whether or not they can be called.
+    /// Nodes that may hold the chunk, reachable or not.
     pub(crate) places: usize,
-    /// How many said that they have it.
+    /// Nodes that reported the chunk present.
     pub(crate) have: usize,
-    /// How many said that they do not.
+    /// Nodes that reported the chunk absent.
     pub(crate) lack: usize,
 }
 
 impl Heard {
-    /// Nobody of so many nodes has said anything.
     pub(crate) const fn nothing_of(places: usize) -> Self {
         Self { places, have: 0, lack: 0 }
     }
@@ -44,24 +42,24 @@ impl Heard {
     }
 }
 
-/// Receipts for chunks as they come in.
+/// Collects receipts for a batch of chunks.
 pub(crate) struct Gathered {
     enough: usize,
     chunks: Vec<(Heard, Vec<Bytes>)>,
 }
 
 impl Gathered {
-    /// For each chunk how many nodes may have it; `enough` of them make it durable.
+    /// `places` is the number of possible holders of each chunk. A chunk is durable with `enough` receipts.
     pub(crate) fn new(places: impl IntoIterator<Item = usize>, enough: usize) -> Self {
         let nothing = |places| (Heard::nothing_of(places), Vec::new());
         Self { enough, chunks: places.into_iter().map(nothing).collect() }
     }
 
-    /// Takes what one node said of the chunks at these positions. Of those that it leaves out it has said nothing.
+    /// Records one node's response for the chunks at `positions`. Chunks that it omits count as unanswered.
     pub(crate) fn add(&mut self, positions: &[usize], stored: Vec<pb::Stored>) {
         for (position, stored) in positions.iter().zip(stored) {
             let (heard, receipts) = &mut self.chunks[*position];
-            // One node is one copy, however many receipts it gives.
+            // A node counts as one replica, however many receipts it returns.
             match stored.receipts.into_iter().next() {
                 Some(receipt) => {
                     heard.have += 1;
@@ -77,12 +75,12 @@ impl Gathered {
         self.presences().all(|presence| presence == Presence::Here)
     }
 
-    /// Whether another answer would change nothing.
+    /// Whether further responses cannot change the outcome.
     pub(crate) fn is_decided(&self) -> bool {
         self.presences().all(|presence| presence != Presence::Unknown)
     }
 
-    /// The positions of the chunks of which it is not known whether they are durable.
+    /// The positions of the chunks whose durability is undecided.
     pub(crate) fn unknown(&self) -> Vec<usize> {
         let presences = self.presences().enumerate();
         presences.filter(|(_, it)| *it == Presence::Unknown).map(|(position, _)| position).collect()

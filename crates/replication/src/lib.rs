@@ -1,16 +1,14 @@
-//! Chunk calls, spread over storage nodes by the layout: fanned out, and gathered. A gateway does this for
-//! its callers; a client that reaches the nodes does it for itself.
+//! Fans chunk calls out to storage nodes according to the layout, and collects the responses. Used by gateways, and by
+//! clients that reach the nodes directly.
 //!
-//! A put is answered when every chunk is durable on two nodes. The call to the third goes on behind
-//! the caller's back; where it fails, or the node is too far behind to be sent anything, the node
-//! itself fetches what it lacks. A get asks one holder after the other until every chunk is found.
-//! Bytes that are not the chunk count as not found, so that one bad disk, or one node that lies, costs
-//! nobody a read. A renewal is answered as soon as those that are left could not change the answer.
+//! A put returns when every chunk is durable on two nodes. The call to the third continues in the background; if it
+//! fails or the node is backlogged, the node repairs the replica itself. A get tries the holders in turn until every
+//! chunk is found. Corrupt data counts as not found, so one bad disk or malicious node cannot fail a read. A renewal
+//! returns as soon as the remaining responses cannot change the result.
 //!
-//! That a chunk is not here is something that nodes have said. Where one did not answer, it is not known ([`heard`]).
+//! A chunk is absent only if the nodes report so. If one did not respond, its presence is unknown.
 //!
-//! Nothing here decides whom to trust: who calls has verified the layouts, and the channels accept only the
-//! nodes they are for.
+//! This crate makes no trust decisions: the caller has verified the layouts, and each channel authenticates its node.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -41,32 +39,29 @@ mod view;
 
 pub use view::{Connections, Node, View};
 
-/// What one node said to one call.
+/// One node's response to one call.
 type Answer<T> = (NodeId, Result<T, Status>);
 
-/// Why a call did not get what it was for.
 #[derive(Debug)]
 pub enum Failure {
-    /// A later layout than the view's places the chunks elsewhere.
+    /// A newer layout than the view's assigns the chunks to other nodes.
     Moved,
-    /// Too few nodes did their part; the refusal to report.
+    /// Too few nodes succeeded. Contains the error to report.
     Refused(Box<Status>),
 }
 
-/// What gets of a call go by.
+/// Who verifies the hashes of fetched chunks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Check {
-    /// Bytes that are not the chunk are not taken: the next holder is asked.
+    /// This crate does, and tries the next holder after a mismatch.
     Here,
-    /// The caller compares each chunk with its id before it uses it.
+    /// The caller verifies each chunk against its ID before use.
     ByCaller,
 }
 
-/// A call of one session, by what is known of the nodes.
+/// Makes replicated chunk calls for one session.
 pub struct Spread<'a> {
-    /// Who holds what.
     pub view: &'a View,
-    /// The session's proof.
     pub proof: &'a BinaryMetadataValue,
 }
 
@@ -87,8 +82,8 @@ impl Spread<'_> {
         request
     }
 
-    /// Stores chunks, each on all its holders. Calls that are not waited for any more go on as `tasks`; each
-    /// keeps `held` until it has ended.
+    /// Stores each chunk on all its holders. Calls that outlive the quorum continue in `tasks`, and each keeps `held`
+    /// until it ends.
     pub async fn put(
         &self,
         ticket: &Bytes,
@@ -103,7 +98,7 @@ impl Spread<'_> {
         for Share { node, positions } in shares {
             let bytes: usize = positions.iter().map(|at| chunks[*at].1.len()).sum();
             let permits = u32::try_from(bytes.max(1)).unwrap_or(u32::MAX);
-            // A node with too much under way is left out; the others decide whether that is enough.
+            // Skip a node with too many bytes in flight. The others may still reach a quorum.
             let Ok(room) = Arc::clone(&node.in_flight).try_acquire_many_owned(permits) else {
                 failures
                     .push(Status::unavailable("too many requests are in flight to a storage node"));
@@ -123,7 +118,7 @@ impl Spread<'_> {
                 let stored = contained(client(node.connections.next()).put_chunks(request)).await;
                 drop((room, held));
                 let stored = node.note_if_broken(stored.map(|it| it.into_inner().stored));
-                // Nobody listens any more once enough nodes have answered.
+                // The receiver is gone once a quorum has responded.
                 let _ = answers.send((node.id, stored)).await;
             });
         }
@@ -148,7 +143,7 @@ impl Spread<'_> {
         Ok(stored(chunks.iter().map(|(id, _)| id), gathered))
     }
 
-    /// Reads chunks, in the order of `ids`; empty is what every holder says it does not have.
+    /// Reads chunks in the order of `ids`. A chunk is empty if every holder reports it absent.
     pub async fn get(
         &self,
         ticket: &Bytes,
@@ -205,7 +200,7 @@ impl Spread<'_> {
                 break;
             }
         }
-        // A chunk that nobody has is reported as such, unless one of its own holders did not answer.
+        // Report a chunk as absent only if all its holders responded.
         let is_unknown = |(bytes, heard): (&Bytes, &Heard)| {
             bytes.is_empty() && heard.presence(1) == Presence::Unknown
         };
@@ -215,8 +210,8 @@ impl Spread<'_> {
         Ok(found)
     }
 
-    /// Extends the promise for chunks; those on too few nodes get no receipts. Calls that are not waited for any more
-    /// go on as `tasks`; each keeps `held` until it has ended.
+    /// Renews receipts. Chunks on too few nodes get none. Calls that outlive the quorum continue in `tasks`, and each
+    /// keeps `held` until it ends.
     pub async fn renew(
         &self,
         ticket: &Bytes,
@@ -239,7 +234,7 @@ impl Spread<'_> {
                     contained(client(node.connections.next()).renew_receipts(request)).await;
                 drop(held);
                 let stored = node.note_if_broken(answer.map(|it| it.into_inner().stored));
-                // Nobody listens any more once the rest would change nothing.
+                // The receiver is gone once the outcome is decided.
                 let _ = answers.send((node.id, stored)).await;
             });
         }
@@ -268,31 +263,31 @@ impl Spread<'_> {
         Ok(pb::RenewReceiptsResponse { unknown: unknown.collect(), stored: stored(ids, gathered) })
     }
 
-    /// Nothing has come yet of what the holders of these chunks may say.
+    /// An empty receipt collector for these chunks.
     fn gathered<'a>(&self, ids: impl IntoIterator<Item = &'a ChunkId>) -> Gathered {
         let places = ids.into_iter().map(|id| self.view.places(id).count());
         Gathered::new(places, REPLICAS_DURABLE)
     }
 }
 
-/// The receipts that came in, each with the chunk it is for.
+/// Pairs the collected receipts with their chunk IDs.
 fn stored<'a>(ids: impl IntoIterator<Item = &'a ChunkId>, gathered: Gathered) -> Vec<pb::Stored> {
     let stored = |(id, receipts)| pb::Stored { chunk_id: id_bytes(id), receipts };
     ids.into_iter().zip(gathered.receipts()).map(stored).collect()
 }
 
-/// Whether a node refused a chunk because by a later layout it is not the node's any more.
+/// Whether a node rejected a chunk because a newer layout assigns it elsewhere.
 fn is_moved(failure: &Status) -> bool {
     known_reason(failure) == Some(Reason::NotAHolder)
 }
 
-/// A node with the positions (in the request) of the chunks it is to be asked about.
+/// A node and the request positions of the chunks to send to it.
 struct Share {
     node: Node,
     positions: Vec<usize>,
 }
 
-/// Who holds what: for each node, the positions of the chunks it holds.
+/// Groups chunk positions by the nodes that hold them.
 fn shares<'a>(view: &View, ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<Share> {
     let mut by_node: BTreeMap<NodeId, Share> = BTreeMap::new();
     for (position, id) in ids.into_iter().enumerate() {
@@ -305,8 +300,7 @@ fn shares<'a>(view: &View, ids: impl IntoIterator<Item = &'a ChunkId>) -> Vec<Sh
     by_node.into_values().collect()
 }
 
-/// Takes over what a node gave for the chunks at these positions; gives the number of answers that
-/// were something else than the chunk.
+/// Copies a node's response for the chunks at `positions` into `found`. Returns the number of corrupt chunks.
 fn take(
     found: &mut [Bytes],
     ids: &[ChunkId],
@@ -330,8 +324,8 @@ fn take(
     wrong
 }
 
-/// Whether a refusal is about who calls, or with which ticket, so that all nodes would say it. A proof of another time
-/// may as well tell of the node's clock.
+/// Whether an error concerns the caller or its ticket, so that every node would return it. An expired proof does not
+/// count: the node's clock may be wrong.
 fn is_about_the_caller(failure: &Status) -> bool {
     let Some(reason) = reason_of(failure) else { return false };
     reason.code.starts_with("TICKET_")
@@ -339,9 +333,8 @@ fn is_about_the_caller(failure: &Status) -> bool {
             && reason.code != Reason::SessionProofExpired
 }
 
-/// The failure to report when too few nodes did their part: a refusal that will not change comes
-/// before one that may. A node that finds the caller's proof of another time has a wrong clock itself, unless all
-/// of them say so and none has `answered`.
+/// Chooses the error to report when there is no quorum, preferring permanent errors to transient ones. An expired proof
+/// is blamed on the node's clock, unless every node reports it and none has `answered`.
 fn worst(failures: Vec<Status>, answered: bool) -> Failure {
     let is_of_time = |failure: &Status| known_reason(failure) == Some(Reason::SessionProofExpired);
     let takes_the_proof = answered || !failures.iter().all(is_of_time);

@@ -1,4 +1,4 @@
-//! What is taken, what is enough, and what is told.
+//! Tests of chunk verification, quorums and error selection.
 
 use coffer_model::layout::Layout;
 use coffer_proto::v1::chunk_service_server::{ChunkService, ChunkServiceServer};
@@ -31,7 +31,7 @@ fn bytes_that_are_not_the_chunk_are_not_taken() {
     let mut found = vec![Bytes::new(); 2];
     assert_eq!(take(&mut found, &ids, &[0, 1], answer(&[b"one", b"twx"]), Check::Here), 1);
     assert_eq!(found, [first.1.clone(), Bytes::new()]);
-    // The next holder has it. One that has nothing does no harm, nor do answers too many.
+    // The next holder has the chunk. Empty and surplus responses are ignored.
     assert_eq!(take(&mut found, &ids, &[0, 1], answer(&[b""]), Check::Here), 0);
     assert_eq!(take(&mut found, &ids, &[1], answer(&[b"two", b"one"]), Check::Here), 0);
     assert_eq!(found, [first.1, second.1]);
@@ -53,8 +53,7 @@ fn a_chunk_is_durable_with_receipts_of_two_nodes() {
     assert!(gathered.all_here() && gathered.is_decided());
 }
 
-/// Goal: "not here" is what nodes have said, and never what one did not say. Method: every number of answers of three
-/// nodes.
+/// Covers every count of responses from three nodes.
 #[test]
 fn who_did_not_answer_has_not_said_that_it_is_not_there() {
     for (have, lack, copy, durable) in [
@@ -91,7 +90,7 @@ fn a_refusal_is_told_before_what_may_pass() {
         (vec![down(), full()], true, Code::ResourceExhausted),
         (vec![down(), Status::from_error("reset".into())], false, Code::Unavailable),
         (Vec::new(), false, Code::Unavailable),
-        // One node alone has the wrong clock; where all say so, it is the caller's.
+        // If one node reports an expired proof, its clock is wrong. If all do, the caller's is.
         (vec![late()], true, Code::Unavailable),
         (vec![late(), down()], false, Code::Unavailable),
         (vec![late(), late()], false, Code::Unauthenticated),
@@ -100,20 +99,19 @@ fn a_refusal_is_told_before_what_may_pass() {
     }
 }
 
-/// What a node does with a call.
+/// How a fake node responds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Does {
-    /// Has the chunk, or takes it.
+    /// Has or stores the chunk.
     Has,
     Lacks,
     Fails,
-    /// Finds that the caller's proof is of another time.
+    /// Rejects the caller's proof as expired.
     IsLate,
-    /// Never answers.
     Hangs,
 }
 
-/// Three storage nodes that do as they are told.
+/// Three fake storage nodes with configurable behaviour.
 struct Nodes {
     does: Arc<Mutex<[Does; 3]>>,
     view: View,
@@ -126,7 +124,6 @@ struct Told {
 }
 
 impl Told {
-    /// Whether the node has what is asked for.
     async fn has(&self) -> Result<bool, Status> {
         let does = self.does.lock()[self.number];
         match does {
@@ -202,7 +199,7 @@ impl Nodes {
         Self { does, view: View::new(layout, Vec::new(), nodes) }
     }
 
-    /// What a put, a get and a renewal come to where the nodes do this.
+    /// The outcomes of a put, a get and a renewal when the nodes behave as given.
     async fn ask(&self, does: [Does; 3]) -> (Put, Get, Renewal) {
         *self.does.lock() = does;
         let proof = BinaryMetadataValue::from_bytes(b"proof");
@@ -253,8 +250,8 @@ fn node_id(number: usize) -> NodeId {
     NodeId::from_bytes([u8::try_from(number).unwrap() + 1; 16])
 }
 
-/// Goal: one node that is ill, or has a wrong clock, changes no answer that the two others give, and is never taken for
-/// one that does not have the chunk. Method: every combination of answers of three nodes, for each kind of call.
+/// For every combination of three nodes' responses: one failed or skewed node does not change the others' result, and
+/// never counts as lacking the chunk.
 #[tokio::test]
 async fn every_combination_of_answers_tells_not_here_from_not_answered() {
     const ALL: [Does; 4] = [Does::Has, Does::Lacks, Does::Fails, Does::IsLate];
@@ -266,7 +263,7 @@ async fn every_combination_of_answers_tells_not_here_from_not_answered() {
                 let count = |which: Does| does.iter().filter(|it| **it == which).count();
                 let (have, lack) = (count(Does::Has), count(Does::Lacks));
                 if count(Does::IsLate) == 3 {
-                    // Then it is the caller's clock, which is told elsewhere.
+                    // This means that the caller's clock is wrong, which another test covers.
                     continue;
                 }
                 let get = match (have, lack) {
@@ -286,7 +283,6 @@ async fn every_combination_of_answers_tells_not_here_from_not_answered() {
     }
 }
 
-/// Goal: a node that hangs holds up no upload. Method: it is the third of three, whose answer decides nothing.
 #[tokio::test]
 async fn a_renewal_waits_for_nobody_who_changes_nothing() {
     let nodes = Nodes::start().await;
@@ -305,7 +301,7 @@ async fn a_renewal_waits_for_nobody_who_changes_nothing() {
     }
 }
 
-/// Goal: a holder that is not known to be anywhere has not said that it lacks the chunk. Method: the two others say so.
+/// A holder without a known address counts as unanswered, even if the other two report the chunk absent.
 #[tokio::test]
 async fn a_holder_that_cannot_be_called_has_not_answered() {
     let all = Nodes::start().await;

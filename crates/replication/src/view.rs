@@ -1,4 +1,4 @@
-//! What is known of the storage nodes at one moment: who holds what, and the ways to each.
+//! A snapshot of the layouts and of the connections to the storage nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use coffer_service::grpc::status::reason_of;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
-/// The connections to one node, which take turns: encryption of one connection is the work of one core.
+/// Round-robin connections to one node. One connection's TLS is limited to one core.
 #[derive(Clone, Debug)]
 pub struct Connections {
     channels: Arc<[Channel]>,
@@ -19,7 +19,6 @@ pub struct Connections {
 }
 
 impl Connections {
-    /// `first`, and others that lead to the same node.
     pub fn new(first: Channel, others: impl IntoIterator<Item = Channel>) -> Self {
         let channels = std::iter::once(first).chain(others).collect();
         Self { channels, next: Arc::default() }
@@ -31,22 +30,19 @@ impl Connections {
     }
 }
 
-/// A storage node that can be called. Clones share what is known of it.
+/// A storage node with a known address. Clones share its state.
 #[derive(Clone, Debug)]
 pub struct Node {
-    /// Which one.
     pub id: NodeId,
-    /// The connections to it.
     pub connections: Connections,
-    /// Room for bytes that are under way to it.
+    /// Limits the bytes in flight to the node.
     pub in_flight: Arc<Semaphore>,
-    /// Whether the members heard from it lately.
+    /// Whether the members received a recent heartbeat from the node.
     pub reachable: bool,
     broken: Arc<AtomicBool>,
 }
 
 impl Node {
-    /// A node of which nothing bad is known.
     pub fn new(
         id: NodeId,
         connections: Connections,
@@ -56,17 +52,17 @@ impl Node {
         Self { id, connections, in_flight, reachable, broken: Arc::default() }
     }
 
-    /// Whether a call to it broke, rather than being answered, or it gave something else than was asked for.
+    /// Whether a call to the node failed in transport or returned corrupt data.
     pub fn is_broken(&self) -> bool {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Notes that it is not to be relied upon.
+    /// Marks the node as unreliable, so that reads try it last.
     pub fn note_broken(&self) {
         self.broken.store(true, Ordering::Relaxed);
     }
 
-    /// Notes whether a call broke: what the node itself says has a reason.
+    /// Marks the node as broken after a transport error. Errors from the node itself carry a reason code.
     pub(crate) fn note_if_broken<T>(&self, answer: Result<T, Status>) -> Result<T, Status> {
         if answer.as_ref().is_err_and(|failure| reason_of(failure).is_none()) {
             self.note_broken();
@@ -75,56 +71,55 @@ impl Node {
     }
 }
 
-/// The storage side as it was last heard of.
+/// The last known layouts and storage nodes.
 #[derive(Debug)]
 pub struct View {
-    /// The layout in force.
+    /// The current layout.
     layout: Layout,
-    /// Those before it that may still be needed to find a chunk, newest first.
+    /// Previous layouts that may still locate a chunk, newest first.
     former: Vec<Layout>,
     nodes: BTreeMap<NodeId, Node>,
 }
 
 impl View {
-    /// The layout in force, those before it that are not retired, newest first, and the nodes.
+    /// `former` contains the previous layouts that are not retired, newest first.
     pub fn new(layout: Layout, former: Vec<Layout>, nodes: impl IntoIterator<Item = Node>) -> Self {
         let nodes = nodes.into_iter().map(|node| (node.id, node)).collect();
         Self { layout, former, nodes }
     }
 
-    /// Version of the layout in force.
     pub fn layout_version(&self) -> u64 {
         self.layout.version()
     }
 
-    /// A node, if it can be called.
+    /// The node with this ID, if its address is known.
     pub fn node(&self, id: NodeId) -> Option<&Node> {
         self.nodes.get(&id)
     }
 
-    /// All nodes that can be called.
+    /// All nodes with a known address.
     pub fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.nodes.values()
     }
 
-    /// The nodes that are to hold `chunk`, in order, whether or not they can be called.
+    /// The nodes that the current layout assigns `chunk` to, in order, including those without a known address.
     pub fn places(&self, chunk: &ChunkId) -> impl Iterator<Item = NodeId> + '_ {
         self.layout.nodes_of(chunk)
     }
 
-    /// The nodes that may have `chunk` by any layout, whether or not they can be called.
+    /// The nodes that any layout assigns `chunk` to, including those without a known address.
     pub(crate) fn places_ever(&self, chunk: &ChunkId) -> BTreeSet<NodeId> {
         let layouts = std::iter::once(&self.layout).chain(&self.former);
         layouts.flat_map(|layout| layout.nodes_of(chunk)).collect()
     }
 
-    /// The nodes that are to hold `chunk`, in order, as far as they can be called.
+    /// The nodes that the current layout assigns `chunk` to, in order, if their address is known.
     pub fn holders(&self, chunk: &ChunkId) -> Vec<Node> {
         self.places(chunk).filter_map(|id| self.nodes.get(&id).cloned()).collect()
     }
 
-    /// The nodes to ask for `chunk`, in order: its holders, those the members have heard from first and those
-    /// whose calls broke last; then, while a layout takes the place of another, those that held it before.
+    /// The nodes to read `chunk` from, in order: current holders, then holders under previous layouts. Within each
+    /// group, reachable nodes come first and broken ones last.
     pub fn readers(&self, chunk: &ChunkId) -> Vec<Node> {
         let mut nodes = self.holders(chunk);
         nodes.sort_by_key(|node| (node.is_broken(), !node.reachable));
