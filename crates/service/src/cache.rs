@@ -1,4 +1,4 @@
-//! A map that cannot grow past its bound, for answers that are dear to compute and cheap to lose.
+//! A bounded, approximately LRU cache for results that are expensive to compute.
 
 use std::borrow::Borrow;
 use std::collections::HashMap;
@@ -7,15 +7,14 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard};
 
-/// A bounded map with optional expiry, shared by threads.
+/// A thread-safe bounded map with optional expiry.
 ///
-/// It keeps two generations of at most half the capacity each. New and used entries are in the young
-/// one; when that is full, it becomes the old one and the former old one is dropped whole. So at
-/// least the last `capacity / 2` distinct entries used are there, never more than `capacity` in all,
-/// and an operation costs one or two hash look-ups, with now and then the freeing of a generation.
+/// It has two generations of at most half the capacity each. Inserted and used entries go into the young one; when that
+/// is full, it replaces the old one, which is dropped. So the cache retains at least the `capacity / 2` most recently
+/// used entries and never exceeds `capacity`. An operation costs one or two hash lookups, and occasionally frees a
+/// generation.
 ///
-/// An expired entry is never returned; its memory is freed when it is asked for or its generation
-/// goes.
+/// Expired entries are never returned. They are freed on lookup or with their generation.
 #[derive(Debug)]
 pub struct BoundedCache<K, V> {
     generation_max: usize,
@@ -42,8 +41,7 @@ impl<V> Entry<V> {
 }
 
 impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
-    /// A cache of at most `capacity` entries (at least two), each of which is good for `ttl` from its
-    /// insertion, or until it is pushed out.
+    /// Creates a cache of at most `capacity` entries (at least two), which expire `ttl` after insertion.
     pub fn new(capacity: usize, ttl: Option<Duration>) -> Self {
         Self {
             generation_max: (capacity / 2).max(1),
@@ -52,8 +50,7 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         }
     }
 
-    /// The value of `key`, if it is there and has not expired. Using an entry keeps it from being
-    /// pushed out, but does not lengthen its life.
+    /// Returns the value unless it has expired. A hit delays eviction but does not extend the TTL.
     pub fn get<Q>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -71,21 +68,21 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         self.lock().get(key, now, self.generation_max)
     }
 
-    /// Keeps `value` for `key`, in place of what was there.
+    /// Inserts or replaces a value.
     pub fn insert(&self, key: K, value: V) {
         let expires = self.ttl.and_then(|ttl| Instant::now().checked_add(ttl));
         self.lock().insert(key, Entry { value, expires }, self.generation_max);
     }
 
-    /// Keeps `value` for `key` until `expires`, or for the cache's own time if that is shorter.
+    /// Inserts a value that expires at `expires` or after the cache's TTL, whichever is earlier.
     pub fn insert_until(&self, key: K, value: V, expires: Instant) {
         let own = self.ttl.and_then(|ttl| Instant::now().checked_add(ttl));
         let expires = Some(own.map_or(expires, |own| own.min(expires)));
         self.lock().insert(key, Entry { value, expires }, self.generation_max);
     }
 
-    /// The value of `key`, made by `make` if it is not there. `make` runs under the cache's lock, so
-    /// that it runs once; it must be quick and must not use the cache.
+    /// Returns the value, calling `make` on a miss. `make` runs under the cache's lock so that it runs once; it must be
+    /// quick and must not use the cache.
     pub fn get_or_insert_with<E>(
         &self,
         key: K,
@@ -102,7 +99,6 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         Ok(value)
     }
 
-    /// Forgets `key`.
     pub fn remove<Q>(&self, key: &Q)
     where
         K: Borrow<Q>,
@@ -113,14 +109,13 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         generations.old.remove(key);
     }
 
-    /// Forgets every entry that `keep` refuses, such as those a revocation has made wrong.
+    /// Removes every entry for which `keep` returns false.
     pub fn retain(&self, mut keep: impl FnMut(&K, &V) -> bool) {
         let mut generations = self.lock();
         generations.young.retain(|key, entry| keep(key, &entry.value));
         generations.old.retain(|key, entry| keep(key, &entry.value));
     }
 
-    /// Forgets everything.
     pub fn clear(&self) {
         let mut generations = self.lock();
         generations.young.clear();
@@ -133,13 +128,12 @@ impl<K: Hash + Eq + Clone, V: Clone> BoundedCache<K, V> {
         generations.young.len() + generations.old.len()
     }
 
-    /// Whether nothing is held.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
     fn lock(&self) -> MutexGuard<'_, Generations<K, V>> {
-        // A panic elsewhere leaves the maps whole: each step on them is complete or not begun.
+        // Poisoning is harmless: a panic cannot leave the maps inconsistent.
         self.generations.lock()
     }
 }
@@ -190,9 +184,9 @@ mod tests {
             assert_eq!(
                 cache.get(&u32::MAX),
                 Some(7),
-                "used after every insertion, so never pushed out"
+                "used after every insertion, so never evicted"
             );
-            // Since then 15 new entries and 14 older ones were used: less than half the capacity.
+            // Since then, 15 new and 14 older entries were used: less than half the capacity.
             let oldest = key.saturating_sub(14);
             assert_eq!(cache.get(&oldest), Some(oldest));
         }
@@ -212,7 +206,7 @@ mod tests {
         assert_eq!(cache.get_at("long", at(59)), Some(1));
         assert_eq!(cache.get_at("long", at(61)), None);
         assert_eq!(cache.get_at("capped", at(61)), None);
-        assert!(cache.is_empty(), "asked for, so freed");
+        assert!(cache.is_empty(), "lookups free expired entries");
     }
 
     #[test]
@@ -241,7 +235,7 @@ mod tests {
         let cache = BoundedCache::new(4, None);
         cache.insert("a", 1);
         cache.insert("b", 1);
-        cache.insert("c", 1); // "a" and "b" are old now
+        cache.insert("c", 1); // "a" and "b" move to the old generation
         cache.insert("a", 2);
         assert_eq!(cache.get("a"), Some(2));
         assert_eq!(cache.len(), 3);

@@ -1,27 +1,25 @@
-//! Configuration: one typed file per role, read once, with all its faults reported together.
+//! Configuration: one TOML file per role, read once, with all errors reported together.
 //!
-//! A role describes what it reads by asking a [`Reader`] for it; nothing else describes it. Where a
-//! value is missing or wrong, the reader notes a fault and hands out a stand-in, so that the role goes
-//! on asking; [`read`] returns the configuration only if there was no fault, so no stand-in is ever
-//! used. Keys that nobody asked for are faults too.
+//! A role defines its schema by reading keys from a [`Reader`]. For a missing or invalid value, the reader records a
+//! fault and returns a placeholder so that reading continues. [`read`] fails if there was any fault, so placeholders
+//! are never used. Unread keys are faults too.
 //!
 //! ```
 //! # use std::path::PathBuf;
 //! struct Config { listen: std::net::SocketAddr, cache_bytes: u64, tls: PathBuf }
-//! let text = "cache = 3\n[tls]\nkey = 7";
+//! let text = "tls.key = 7";
 //! let faults = coffer_service::config::parse(text, [], "EXAMPLE", |reader| Config {
 //!     listen: reader.socket_addr("listen"),
 //!     cache_bytes: reader.bytes_size("cache_bytes", 1 << 20..=1 << 40, 64 << 20),
 //!     tls: reader.table("tls", |tls| tls.path("key")),
 //! });
-//! assert_eq!(faults.err().map(|error| error.to_string().lines().count()), Some(3));
+//! assert_eq!(faults.err().map(|error| error.to_string().lines().count()), Some(2));
 //! ```
 //!
-//! Each value can be set from the environment: `tls.key` of a role with the prefix `COFFER_NODE` is
-//! `COFFER_NODE__TLS__KEY`, and wins over the file. Levels are parted by two underscores, also after
-//! the prefix, because Kubernetes sets `COFFER_NODE_PORT` and its like by itself wherever there is a
-//! service called `coffer-node`. A list is written there as `a,b` or as a TOML array; lists of tables
-//! must be in the file.
+//! Environment variables override the file: with the prefix `COFFER_NODE`, `tls.key` is `COFFER_NODE__TLS__KEY`. The
+//! separator is two underscores, also after the prefix, because Kubernetes sets variables such as `COFFER_NODE_PORT`
+//! for a service called `coffer-node`. A list is written as `a,b` or as a TOML array; lists of tables must be in the
+//! file.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,41 +36,38 @@ use toml::{Table, Value};
 
 pub mod units;
 
-/// A configuration file longer than this is not one.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// No list in a configuration is longer than this.
+/// Maximum number of items in a list.
 const LIST_MAX: usize = 1024;
-/// A value longer than this is cut in a report.
+/// Longer values are truncated in error messages.
 const SHOWN_CHARS_MAX: usize = 60;
-/// What parts the levels of a key in the name of an environment variable.
+/// Separates the levels of a key in an environment variable's name.
 const LEVEL: &str = "__";
 
-/// Why there is no configuration.
+/// Why a configuration failed to load.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
     #[error("cannot read configuration file {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
     #[error("the configuration is not valid TOML: {reason}")]
     Syntax {
-        /// Line, column and what is wrong there.
+        /// The parser's message, with line and column.
         reason: String,
     },
     #[error(transparent)]
     Faults(#[from] ConfigFaults),
 }
 
-/// Everything that is wrong with a configuration; its text has one line for each fault.
+/// All validation errors of a configuration, displayed one per line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConfigFaults(Vec<Fault>);
 
 impl ConfigFaults {
-    /// The faults, in the order in which they were met.
+    /// The faults, in the order found.
     pub fn faults(&self) -> &[Fault] {
         &self.0
     }
@@ -92,35 +87,33 @@ impl fmt::Display for ConfigFaults {
 
 impl std::error::Error for ConfigFaults {}
 
-/// One thing that is wrong with a configuration.
+/// One validation error.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// Where: the key with the tables it is in, such as `tls.key` or `disks[1].path`.
+    /// The full key, such as `tls.key` or `disks[1].path`.
     pub key: String,
-    /// What.
     pub kind: FaultKind,
-    /// The environment variable that set the value, if it was one.
+    /// The environment variable that set the value, if any.
     pub variable: Option<String>,
 }
 
-/// What is wrong at a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FaultKind {
     /// The key is required and absent.
     Missing {
-        /// What it is expected to be.
+        /// A description of the valid values.
         expected: String,
     },
-    /// The value is not what it should be.
+    /// The value is invalid.
     Wrong {
         /// The value as written.
         value: String,
-        /// What is expected instead.
+        /// A description of the valid values.
         expected: String,
     },
-    /// Nobody knows the key.
+    /// The key is not recognised.
     Unknown {
-        /// The known key that looks most like it.
+        /// The most similar known key.
         meant: Option<String>,
     },
 }
@@ -146,7 +139,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Reads a configuration from a file, if there is one, and the environment of this process.
+/// Reads a configuration from an optional file and the process environment.
 pub fn read<T>(
     file: Option<&Path>,
     env_prefix: &str,
@@ -218,7 +211,7 @@ fn read_text(path: &Path) -> Result<String, ConfigError> {
     })
 }
 
-/// The text of a file as editors save it: UTF-8, or UTF-16 with its mark. Otherwise the line at which it is no text.
+/// Decodes UTF-8, or UTF-16 with a byte order mark. The error is the number of the invalid line.
 fn text_of(bytes: Vec<u8>) -> Result<String, usize> {
     type Unit = fn([u8; 2]) -> u16;
     let unit: Unit = match bytes.as_slice() {
@@ -235,7 +228,8 @@ fn text_of(bytes: Vec<u8>) -> Result<String, usize> {
     char::decode_utf16(units).collect::<Result<String, _>>().map_err(|_| 1)
 }
 
-/// Names a blank that is none for TOML. Copied from a web page, it makes a line look right that is not.
+/// Returns a hint if the text contains non-ASCII whitespace, which is often pasted from web pages and is invalid in
+/// TOML.
 fn unseen_blank(text: &str) -> Option<String> {
     let is_unseen = |found: &char| found.is_whitespace() && !found.is_ascii();
     text.lines().enumerate().find_map(|(index, line)| {
@@ -245,7 +239,7 @@ fn unseen_blank(text: &str) -> Option<String> {
     })
 }
 
-/// Puts the value of a variable into the place its name speaks of.
+/// Applies one environment variable to the table.
 fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, notes: &mut Notes) {
     let path: Vec<String> = levels.split(LEVEL).map(str::to_ascii_lowercase).collect();
     let key = path.join(".");
@@ -265,13 +259,13 @@ fn overlay(table: &mut Table, variable: &str, levels: &str, value: String, notes
     notes.variables.insert(key, variable.to_owned());
 }
 
-/// What the readers of one configuration share.
+/// State shared by all readers of one configuration.
 #[derive(Default)]
 struct Notes {
-    /// Where relative paths in the file begin.
+    /// The base directory for relative paths in the file.
     folder: Option<PathBuf>,
     faults: RefCell<Vec<Fault>>,
-    /// The variable that set a key.
+    /// Maps each overridden key to its environment variable.
     variables: BTreeMap<String, String>,
 }
 
@@ -282,7 +276,7 @@ impl Notes {
     }
 }
 
-/// One table of a configuration. It remembers what it was asked for.
+/// Reads one table of a configuration, and tracks which keys were read.
 pub struct Reader<'a> {
     table: &'a Table,
     path: String,
@@ -291,60 +285,58 @@ pub struct Reader<'a> {
 }
 
 impl<'t> Reader<'t> {
-    /// Text that has to be there and not be empty.
+    /// A required, non-empty string.
     pub fn required_string(&self, key: &str) -> String {
         self.required(key, "a string", some_text).unwrap_or_default()
     }
 
-    /// Text that may be left out.
+    /// An optional, non-empty string with a default.
     pub fn string_or(&self, key: &str, default: &str) -> String {
         self.optional(key, "a string", some_text).unwrap_or_else(|| default.to_owned())
     }
 
-    /// Text that may be left out, or be empty, which is the same.
+    /// An optional string; empty if absent.
     pub fn string_or_empty(&self, key: &str) -> String {
         self.optional(key, "a string", |found| found.text().map(str::to_owned)).unwrap_or_default()
     }
 
-    /// Text that may be left out, without a default.
+    /// An optional, non-empty string.
     pub fn optional_string(&self, key: &str) -> Option<String> {
         self.optional(key, "a string", some_text)
     }
 
-    /// True or false.
     pub fn bool_or(&self, key: &str, default: bool) -> bool {
         self.optional(key, "true or false", Found::boolean).unwrap_or(default)
     }
 
-    /// An IP address and a port to listen on, which has to be there.
+    /// A required IP address and port to listen on.
     pub fn socket_addr(&self, key: &str) -> SocketAddr {
         self.required(key, ADDRESS, Found::parsed)
             .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
     }
 
-    /// A host (name or address) and a port to connect to, which has to be there.
+    /// A required `host:port` to connect to.
     pub fn host_port(&self, key: &str) -> String {
         self.required(key, HOST_PORT, |found| host_port(found.text()?)).unwrap_or_default()
     }
 
-    /// A host and a port that may be left out, without a default.
+    /// An optional `host:port`.
     pub fn optional_host_port(&self, key: &str) -> Option<String> {
         self.optional(key, HOST_PORT, |found| host_port(found.text()?))
     }
 
-    /// Hosts and ports to connect to; none if the key is left out.
+    /// A list of `host:port` addresses; empty if absent.
     pub fn list_of_host_ports(&self, key: &str) -> Vec<String> {
         self.list(key, "a list of addresses such as [\"node-0.example:7443\"]", host_port)
     }
 
-    /// A path, which has to be there. Whether anything stands there is not looked at. A relative one in a
-    /// file begins at the file's folder, so that the folder can be put anywhere; one in a variable begins
-    /// where the process was started.
+    /// A required path, which need not exist. A relative path is resolved against the file's directory, so that the
+    /// directory is relocatable, or against the working directory if a variable set it.
     pub fn path(&self, key: &str) -> PathBuf {
         self.located(key, self.required(key, "a path", some_text).unwrap_or_default())
     }
 
-    /// A path that may be left out, without a default.
+    /// An optional path, resolved like [`Self::path`].
     pub fn optional_path(&self, key: &str) -> Option<PathBuf> {
         self.optional(key, "a path", some_text).map(|path| self.located(key, path))
     }
@@ -357,25 +349,25 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// A whole number.
+    /// An optional integer in `range`.
     pub fn u64_in(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
         self.optional(key, &number_in(&range), |found| found.number().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
-    /// A whole number, which has to be there.
+    /// A required integer in `range`.
     pub fn required_u64_in(&self, key: &str, range: RangeInclusive<u64>) -> u64 {
         self.required(key, &number_in(&range), |found| found.number().filter(|n| range.contains(n)))
             .unwrap_or(*range.start())
     }
 
-    /// A number of bytes: a whole number, or text that [`units::size`] accepts.
+    /// A size: an integer number of bytes, or a string that [`units::size`] accepts.
     pub fn bytes_size(&self, key: &str, range: RangeInclusive<u64>, default: u64) -> u64 {
         self.optional(key, &size_in(&range), |found| found.bytes().filter(|n| range.contains(n)))
             .unwrap_or(default)
     }
 
-    /// A span of time: a whole number of milliseconds, or text that [`units::duration`] accepts.
+    /// A duration: an integer number of milliseconds, or a string that [`units::duration`] accepts.
     pub fn duration_ms(
         &self,
         key: &str,
@@ -393,35 +385,35 @@ impl<'t> Reader<'t> {
         Duration::from_millis(ms.unwrap_or(default_ms))
     }
 
-    /// A list of texts; empty if the key is left out.
+    /// A list of strings; empty if absent.
     pub fn list_of_strings(&self, key: &str) -> Vec<String> {
         self.list(key, "a list of strings", |text| (!text.is_empty()).then(|| text.to_owned()))
     }
 
-    /// Text in the form of a type of its own, such as an id; `expected` says in words what it is.
+    /// An optional string parsed as `T`. `expected` describes the valid values in error messages.
     pub fn optional_parsed<T: FromStr>(&self, key: &str, expected: &str) -> Option<T> {
         self.optional(key, expected, Found::parsed)
     }
 
-    /// A list of texts in the form of a type of its own; empty if the key is left out.
+    /// A list of strings parsed as `T`; empty if absent.
     pub fn list_of_parsed<T: FromStr>(&self, key: &str, expected: &str) -> Vec<T> {
         self.list(key, expected, |text| text.parse().ok())
     }
 
-    /// A table. One that is left out is read as an empty one.
+    /// A nested table. An absent one is read as empty.
     pub fn table<T>(&self, key: &str, build: impl FnOnce(&Reader<'_>) -> T) -> T {
         let empty = Table::new();
         let table = self.optional_ref(key, "a table", Value::as_table).unwrap_or(&empty);
         self.below(table, self.full(key), build)
     }
 
-    /// A table that may be left out.
+    /// An optional nested table.
     pub fn optional_table<T>(&self, key: &str, build: impl FnOnce(&Reader<'_>) -> T) -> Option<T> {
         let table = self.optional_ref(key, "a table", Value::as_table)?;
         Some(self.below(table, self.full(key), build))
     }
 
-    /// A list of tables (`[[key]]`); empty if the key is left out.
+    /// A list of tables (`[[key]]`); empty if absent.
     pub fn table_list<T>(&self, key: &str, mut build: impl FnMut(&Reader<'_>) -> T) -> Vec<T> {
         let expected = format!("a list of at most {LIST_MAX} tables, [[{}]]", self.full(key));
         let tables = self.optional_ref(key, &expected, |value| {
@@ -435,12 +427,12 @@ impl<'t> Reader<'t> {
         built
     }
 
-    /// Whether the key is there at all. This does not count as asking for it.
+    /// Whether the key is present. Does not mark it as read.
     pub fn has(&self, key: &str) -> bool {
         self.table.contains_key(key)
     }
 
-    /// Notes a fault that only the caller can see, such as two values that exclude each other.
+    /// Records a fault found by the caller, such as two mutually exclusive values.
     pub fn fault(&self, key: &str, expected: &str) {
         self.asked.borrow_mut().insert(key.to_owned());
         let expected = expected.to_owned();
@@ -523,7 +515,7 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// The key to name for something unknown: the variables that made it, if it was variables.
+    /// The keys to report for an unknown entry: those set by variables below it, or else its own.
     fn leaves(&self, key: &str, value: &Value) -> Vec<String> {
         let full = self.full(key);
         let below = format!("{full}.");
@@ -540,7 +532,7 @@ impl<'t> Reader<'t> {
 const ADDRESS: &str = "an IP address with a port, such as \"0.0.0.0:7443\"";
 const HOST_PORT: &str = "a host with a port, such as \"node-0.example:7443\"";
 
-/// A value, and whether it is text only because a variable set it.
+/// A raw value. Values from environment variables are always strings and may need parsing.
 #[derive(Clone, Copy)]
 struct Found<'a> {
     value: &'a Value,
@@ -607,7 +599,7 @@ fn some_text(found: Found<'_>) -> Option<String> {
     found.text().filter(|text| !text.is_empty()).map(str::to_owned)
 }
 
-/// `host:port`, if that is what the text is.
+/// Validates a `host:port` address.
 pub fn host_port(text: &str) -> Option<String> {
     let (host, port) = text.rsplit_once(':')?;
     let bracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
@@ -635,7 +627,7 @@ fn shown_ms(ms: u64) -> String {
     shown_in(ms, &TIMES)
 }
 
-/// The number in the largest unit that leaves no rest.
+/// Formats a number in the largest unit that divides it.
 fn shown_in(number: u64, units: &[(&str, u64)]) -> String {
     let fits = units.iter().filter(|(_, scale)| number >= *scale && number.is_multiple_of(*scale));
     match fits.max_by_key(|(_, scale)| *scale) {
@@ -658,7 +650,7 @@ fn shown(value: &Value) -> String {
     }
 }
 
-/// How many letters have to be put in, taken out or replaced to make one word of the other.
+/// The Levenshtein distance.
 fn edits(one: &str, other: &str) -> usize {
     let other: Vec<char> = other.chars().collect();
     let mut row: Vec<usize> = (0..=other.len()).collect();

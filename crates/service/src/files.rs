@@ -1,4 +1,4 @@
-//! Files that are either whole or absent, and directories nobody else may enter.
+//! Atomic, durable file writes and private directories.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,28 +9,28 @@ use std::path::{Path, PathBuf};
 pub const PRIVATE_FILE: u32 = 0o600;
 /// The mode of a directory only its owner may enter.
 const PRIVATE_DIRECTORY: u32 = 0o700;
-/// What the name of an unfinished file ends with. Such a file is never read.
+/// The suffix of temporary files, which are never read.
 const UNFINISHED: &str = ".unfinished";
 
-/// Puts `bytes` into the file `path`, whole and durable, or leaves what was there.
+/// Atomically and durably replaces the file at `path`.
 ///
-/// The bytes go to a new file beside it (created exclusively, with `mode`), are synced, and take the
-/// name by a rename: **the rename is the commit point**. The directory is synced after it; if only
-/// that fails, the new content is in place but may not outlive a power failure, and the error is
-/// returned. A crash can leave an unfinished file behind; [`remove_unfinished`] clears it away.
+/// Writes a temporary file beside it (created exclusively, with `mode`), syncs it and renames it: **the rename is the
+/// commit point**. If only the final directory sync fails, the new content is in place but may not survive a power
+/// failure, and the error is returned. A crash can leave the temporary file behind; [`remove_unfinished`] deletes it.
 pub fn write_atomically(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let parent = parent_of(path);
     let unfinished = unfinished_name(path)?;
     let written = write_new(&unfinished, bytes, mode).and_then(|()| fs::rename(&unfinished, path));
     if let Err(error) = written {
-        // Best effort: the first error is the one worth telling.
+        // Best effort: report the original error.
         let _ = fs::remove_file(&unfinished);
         return Err(error);
     }
     sync_directory(parent)
 }
 
-/// Removes what crashes left of [`write_atomically`] to `path`. The caller must be the only writer.
+/// Removes temporary files that a crash during [`write_atomically`] left for `path`. The caller must be the only
+/// writer.
 pub fn remove_unfinished(path: &Path) -> io::Result<()> {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return Ok(()) };
     let prefix = format!(".{name}.");
@@ -45,13 +45,13 @@ pub fn remove_unfinished(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the directory `path` and its missing parents, with mode 0700. A directory that exists is
-/// left as it is, for an operator or a volume plugin has chosen its mode.
+/// Creates `path` and its missing parents with mode 0700. An existing directory keeps the mode that an operator or
+/// volume plugin chose.
 pub fn create_private_dir(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
     }
-    // Each directory that gets a new name is made durable by itself.
+    // Sync the parent of each new directory.
     let missing: Vec<&Path> = path.ancestors().take_while(|it| is_missing(it)).collect();
     DirBuilder::new().recursive(true).mode(PRIVATE_DIRECTORY).create(path)?;
     missing.into_iter().try_for_each(|made| sync_directory(parent_of(made)))
@@ -61,12 +61,11 @@ fn is_missing(path: &Path) -> bool {
     !path.as_os_str().is_empty() && !path.is_dir()
 }
 
-/// Makes the names in the directory `path` durable.
+/// Makes a directory's entries durable.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// The directory that holds `path`.
 fn parent_of(path: &Path) -> &Path {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => parent,
@@ -86,7 +85,7 @@ fn unfinished_name(path: &Path) -> io::Result<PathBuf> {
 
 fn write_new(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path)?;
-    // The umask may have taken bits away that the caller asked for.
+    // The umask may have cleared requested bits.
     file.set_permissions(fs::Permissions::from_mode(mode))?;
     file.write_all(bytes)?;
     file.sync_all()
@@ -121,7 +120,7 @@ mod tests {
     #[test]
     fn a_failed_write_leaves_the_old_content_and_no_rubbish() {
         let dir = tempfile::tempdir().unwrap();
-        // A directory in the place of the file: the bytes are written, the rename fails.
+        // A directory at the target path makes the rename fail after the write.
         let path = dir.path().join("state");
         fs::create_dir(&path).unwrap();
         fs::write(path.join("inside"), b"old").unwrap();

@@ -1,8 +1,8 @@
-//! What every process of a cluster shares: its identity, TLS, the gRPC server and channels,
-//! configuration, telemetry, health, shutdown, and the small bounded tools they are made of.
+//! Infrastructure shared by all servers: identity, TLS, the gRPC server and channels, configuration, telemetry, health
+//! and shutdown.
 //!
-//! Nothing here knows what the processes serve. The crate holds no global state but the tracing subscriber and the trace of
-//! the command that a process runs, and starts no task that its caller did not ask for.
+//! The crate knows nothing of files or chunks. Its only global state is the tracing subscriber and the trace of the
+//! current command, and it spawns tasks only on request.
 
 pub mod cache;
 pub mod clock;

@@ -1,7 +1,7 @@
-//! TCP connections to `host:port`.
+//! TCP connections to `host:port`, with bounded concurrent DNS lookups.
 //!
-//! Looking up a name takes a thread until the name servers have answered, also after the caller has given up. While none
-//! answers, look-ups must not take all the threads there are for what waits: writes to disks need them too.
+//! A lookup occupies a blocking thread until DNS responds, even after the caller has given up. During a DNS outage,
+//! lookups must not exhaust the blocking pool that disk writes need.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -10,12 +10,12 @@ use tokio::net::TcpStream;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
-/// Names that are looked up at a time: half of the threads that a storage node has for its work in the background.
+/// Maximum concurrent lookups: half of a storage node's background blocking pool.
 const LOOK_UPS_MAX: usize = 8;
 
 static LOOK_UPS: Semaphore = Semaphore::const_new(LOOK_UPS_MAX);
 
-/// Connects to the first address of `host:port` that answers.
+/// Connects to the first reachable address of `host:port`.
 pub async fn connect(address: &str) -> io::Result<TcpStream> {
     let found: Vec<SocketAddr> = match address.parse() {
         Ok(address) => vec![address],
@@ -29,12 +29,12 @@ pub async fn connect(address: &str) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Looks something up on a thread that waits, once few enough others do.
+/// Runs a lookup on a blocking thread once a permit is available.
 async fn in_turn<T: Send + 'static>(
     look_up: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     let turn = LOOK_UPS.acquire().await.map_err(io::Error::other)?;
-    // The turn ends with the look-up, and not with whoever waits for it.
+    // Hold the permit until the lookup ends, even if the caller has gone.
     let looking = move || {
         let found = look_up();
         drop(turn);
@@ -65,8 +65,7 @@ mod tests {
         }
     }
 
-    /// Goal: name servers that do not answer hold up no write to a disk. Method: more look-ups than there are threads, all given up,
-    /// and none of them ends.
+    /// Starts more hanging lookups than there are threads, and checks that blocking work still runs.
     #[test]
     fn look_ups_that_hang_leave_threads_for_others() {
         let runtime =
@@ -78,7 +77,7 @@ mod tests {
             for _ in 0..2 * LOOK_UPS_MAX {
                 let name_server = std::sync::Arc::clone(&name_server);
                 let hanging = in_turn(move || {
-                    // It ends with the test.
+                    // Blocks until the test ends.
                     let _ = name_server.lock().recv();
                     Ok(())
                 });

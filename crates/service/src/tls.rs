@@ -1,8 +1,7 @@
-//! TLS 1.3 with certificates on both sides, from PEM files that may change while the process runs.
+//! Mutual TLS 1.3, with hot reloading of the PEM files.
 //!
-//! A new connection uses what the files held at the last look; connections that are open live on with
-//! what they began with. Sessions are never resumed, so every connection shows a certificate that is
-//! checked against the present authority.
+//! New connections use the latest loaded files; open connections are unaffected. Session resumption is disabled, so
+//! every connection's certificate is verified against the current CA.
 
 pub mod ca;
 pub mod identity;
@@ -27,68 +26,56 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use zeroize::Zeroizing;
 
-/// How often the files are looked at.
+/// How often the files are checked for changes.
 pub const RELOAD_EVERY: Duration = Duration::from_secs(10);
 
-/// How often a certificate and a key that do not go together are looked at before that is an error, and how long
-/// to wait in between.
+/// How often a mismatched certificate and key are read before that is an error.
 const PAIR_TRIES: u32 = 5;
 const PAIR_DELAY: Duration = Duration::from_millis(50);
 
-/// HTTP/2, the only protocol we speak.
+/// The ALPN ID of HTTP/2.
 const ALPN: &[u8] = b"h2";
-/// A PEM file longer than this is something else.
 const PEM_BYTES_MAX: u64 = 1 << 20;
 
-/// Why TLS cannot be set up. Every fault names its file.
+/// Why TLS could not be set up. Errors name the file concerned.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     #[error("cannot read {}", path.display())]
     Read {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
     #[error("{} is not a valid PEM file", path.display())]
     NotPem {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: rustls::pki_types::pem::Error,
     },
     #[error("{} contains no {what}", path.display())]
     Empty {
-        /// The file.
         path: PathBuf,
-        /// What was looked for.
+        /// The expected kind of item.
         what: &'static str,
     },
     #[error("{origin} contains a certificate that is not a valid CA certificate")]
     Authority {
-        /// The file, or what else the certificate came from.
+        /// The file or other source of the certificate.
         origin: String,
-        /// What is wrong with it.
         #[source]
         source: rustls::Error,
     },
     #[error("cannot use certificate {} with key {}", certificate.display(), key.display())]
     Pair {
-        /// The certificate's file.
         certificate: PathBuf,
-        /// The key's file.
         key: PathBuf,
-        /// What is wrong with them.
         #[source]
         source: rustls::Error,
     },
     #[error("cannot verify client certificates with {}", path.display())]
     Verifier {
-        /// The authority's file.
+        /// The CA file.
         path: PathBuf,
-        /// What is wrong with it.
         #[source]
         source: rustls::client::VerifierBuilderError,
     },
@@ -99,32 +86,31 @@ pub enum TlsError {
 /// The PEM files of a process.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The authorities whose certificates are accepted from others.
+    /// The trusted CA certificates.
     pub ca: PathBuf,
-    /// The process's own certificate, with what leads from it to the authority.
+    /// The process's certificate, followed by any intermediates.
     pub certificate: PathBuf,
-    /// The key of that certificate; secret.
+    /// The certificate's private key.
     pub key: PathBuf,
 }
 
-/// What a server asks of those who connect.
+/// Whether a server requires client certificates.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientAuth {
-    /// A certificate of the authority; nobody else gets a connection.
+    /// Clients must present a certificate from the CA.
     Required,
-    /// A certificate of the authority, or none: callers without one prove otherwise what they may do.
+    /// Clients may present a certificate from the CA, or authenticate by other means.
     Optional,
-    /// Nothing.
+    /// No client certificate is requested.
     None,
 }
 
-/// The configuration of a client that shows a certificate.
+/// A client configuration with a client certificate.
 pub fn client_config(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
     Material::read(files)?.client(files)
 }
 
-/// The configuration of a client that shows no certificate and accepts servers of the given
-/// authorities only.
+/// A client configuration without a client certificate, which trusts only the given CAs.
 pub fn client_config_without_certificate(
     authorities: &[CertificateDer<'static>],
 ) -> Result<ClientConfig, TlsError> {
@@ -135,8 +121,8 @@ pub fn client_config_without_certificate(
     Ok(finished_client(builder.with_root_certificates(roots).with_no_client_auth()))
 }
 
-/// The configuration of a client that takes whoever answers for the server. It is good for one thing: to be told of signed
-/// records that are checked by themselves, at the first contact with a cluster.
+/// A client configuration that accepts any server certificate. Use it only at first contact with a cluster, to fetch
+/// signed records that are verified separately.
 pub fn client_config_for_anybody() -> Result<ClientConfig, TlsError> {
     let provider = provider();
     let verifier = Arc::new(Anybody(Arc::clone(&provider)));
@@ -147,7 +133,7 @@ pub fn client_config_for_anybody() -> Result<ClientConfig, TlsError> {
     Ok(finished_client(builder.with_no_client_auth()))
 }
 
-/// Takes any certificate, if its holder has the key.
+/// Accepts any certificate, provided that the server holds its key.
 #[derive(Debug)]
 struct Anybody(Arc<CryptoProvider>);
 
@@ -200,17 +186,15 @@ pub fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
     Ok(certificates)
 }
 
-/// From when to when a certificate counts, in ms since the Unix epoch.
+/// A certificate's validity period, in ms since the Unix epoch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Validity {
-    /// Its first moment.
     pub start_ms: u64,
-    /// Its last moment.
     pub end_ms: u64,
 }
 
 impl Validity {
-    /// What a certificate says; none where it is no certificate.
+    /// `None` if the certificate cannot be parsed.
     pub fn of(certificate: &CertificateDer<'_>) -> Option<Self> {
         let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
         let ms = |seconds: i64| u64::try_from(seconds).ok()?.checked_mul(1000);
@@ -220,7 +204,7 @@ impl Validity {
     }
 }
 
-/// Configurations that follow their files.
+/// TLS configurations that are reloaded when their files change.
 pub struct LiveTls {
     files: TlsFiles,
     auth: ClientAuth,
@@ -236,12 +220,11 @@ struct Loaded {
 }
 
 impl LiveTls {
-    /// Reads the files for the first time.
     pub fn load(files: TlsFiles, auth: ClientAuth) -> Result<Arc<Self>, TlsError> {
         let mut tries = 1;
         let loaded = loop {
             match Loaded::read(&files, auth) {
-                // Who replaces the files may be between the two.
+                // The certificate and key may be in the middle of being replaced.
                 Err(TlsError::Pair { .. }) if tries < PAIR_TRIES => {
                     tries += 1;
                     std::thread::sleep(PAIR_DELAY);
@@ -252,33 +235,33 @@ impl LiveTls {
         Ok(Arc::new(Self { files, auth, current: Mutex::new(loaded) }))
     }
 
-    /// What the next accepted connection uses.
+    /// The current server configuration.
     pub fn server(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.lock().server)
     }
 
-    /// What the next outgoing connection uses.
+    /// The current client configuration.
     pub fn client(&self) -> Arc<ClientConfig> {
         Arc::clone(&self.lock().client)
     }
 
-    /// From when to when our own certificate counts.
+    /// The validity period of this process's certificate.
     pub fn validity(&self) -> Option<Validity> {
         self.lock().validity
     }
 
-    /// When the last of the authorities' certificates ends that others are accepted with, in ms since the Unix epoch.
+    /// The latest expiry among the trusted CA certificates, in ms since the Unix epoch.
     pub fn authority_end_ms(&self) -> Option<u64> {
         self.lock().authority_end_ms
     }
 
-    /// When our own certificate ends.
+    /// The expiry of this process's certificate.
     pub fn expires(&self) -> Option<SystemTime> {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.validity()?.end_ms))
     }
 
-    /// Reads the files again if one of them has changed, and says whether it did. After an error the
-    /// former configurations stay, and the next call tries again.
+    /// Reloads the files if any has changed, and returns whether it did. On error the previous configurations stay in
+    /// use, and the next call retries.
     pub fn reload(&self) -> Result<bool, TlsError> {
         if self.lock().stamps == Stamps::of(&self.files)? {
             return Ok(false);
@@ -288,11 +271,11 @@ impl LiveTls {
         Ok(true)
     }
 
-    /// Looks at the files again and again ([`RELOAD_EVERY`]) until `stop`. For a task of its own.
+    /// Reloads periodically (see [`RELOAD_EVERY`]) until `stop`. Run it as a task.
     pub async fn watch(self: Arc<Self>, every: Duration, stop: CancellationToken) {
         let mut tick = tokio::time::interval(every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // A fault is said once, not at every look.
+        // Log each distinct error only once.
         let mut said = None;
         loop {
             tokio::select! {
@@ -325,7 +308,7 @@ impl LiveTls {
     }
 
     fn lock(&self) -> parking_lot::MutexGuard<'_, Loaded> {
-        // The value is replaced whole, so a panic elsewhere cannot have left it half done.
+        // Poisoning is harmless: the value is only ever replaced whole.
         self.current.lock()
     }
 }
@@ -341,7 +324,7 @@ impl fmt::Debug for LiveTls {
 
 impl Loaded {
     fn read(files: &TlsFiles, auth: ClientAuth) -> Result<Self, TlsError> {
-        // The stamps come first: a change while we read is then seen at the next look.
+        // Stat before reading, so that the next check detects a concurrent change.
         let stamps = Stamps::of(files)?;
         let material = Material::read(files)?;
         let validity = material.validity();
@@ -353,7 +336,7 @@ impl Loaded {
     }
 }
 
-/// What tells a changed file from an unchanged one: its number on the device, its length, the time of its change.
+/// The inode number, length and modification time of each file, for change detection.
 #[derive(PartialEq, Eq)]
 struct Stamps([(u64, u64, i64, i64); 3]);
 
@@ -368,7 +351,7 @@ impl Stamps {
     }
 }
 
-/// What the files hold.
+/// The parsed contents of the files.
 struct Material {
     authorities: Vec<CertificateDer<'static>>,
     chain: Vec<CertificateDer<'static>>,
@@ -401,7 +384,7 @@ impl Material {
             .with_single_cert(self.chain.clone(), self.key.clone_key())
             .map_err(pair(files))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
-        // No resumption: see the head of this module.
+        // Disable session resumption (see the module documentation).
         config.send_tls13_tickets = 0;
         Ok(config)
     }
@@ -428,7 +411,7 @@ fn finished_client(mut config: ClientConfig) -> ClientConfig {
     config
 }
 
-/// Named explicitly: the default one is whatever the features of all crates together make it.
+/// Chosen explicitly, because the default depends on the features of all crates in the build.
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
@@ -470,7 +453,7 @@ fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
     fs::read(path).map_err(failed)
 }
 
-/// An error with what caused it, on one line.
+/// Formats an error and its sources on one line.
 fn chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

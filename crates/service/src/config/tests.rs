@@ -109,7 +109,7 @@ fn variables_win_over_the_file() {
         ("T__TAGS", "a, b,c"),
         ("T__SEEDS", ""),
         ("T__EXTRA__TEXT", "5"),
-        // Not ours: what Kubernetes makes of a service, and somebody else's prefix.
+        // Ignored: a variable that Kubernetes sets for a service, and one with another prefix.
         ("T_PORT", "tcp://10.0.0.1:7443"),
         ("TT__WORKERS", "1"),
     ];
@@ -236,8 +236,6 @@ fn a_caller_can_add_what_only_it_can_see() {
     assert_eq!(error.to_string(), "a: invalid value 1, expected not less than b");
 }
 
-/// Goal: a folder with a configuration can be put anywhere. Method: a relative and an absolute path in a file,
-/// and a relative one in a variable.
 #[test]
 fn relative_paths_in_a_file_begin_at_its_folder() {
     let text = "relative = \"tls/key\"\nabsolute = \"/tls/key\"\nvariable = \"tls/key\"\n";
@@ -249,7 +247,7 @@ fn relative_paths_in_a_file_begin_at_its_folder() {
     assert_eq!(found, ["/etc/coffer/tls/key", "/tls/key", "other/key"]);
 }
 
-/// Goal: a file is read as editors save it, and where it is not, the message says what to do.
+/// Accepts UTF-8 and UTF-16 with byte order marks, and explains other encodings and stray whitespace.
 #[test]
 fn files_are_read_as_editors_save_them() {
     let folder = tempfile::tempdir().unwrap();

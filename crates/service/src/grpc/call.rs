@@ -1,4 +1,4 @@
-//! Calls to processes that may answer anything.
+//! Panic containment for calls to untrusted servers.
 
 use std::panic::AssertUnwindSafe;
 
@@ -7,13 +7,12 @@ use tonic::{Code, Status};
 
 use crate::grpc::status::{Reason, status};
 
-/// The answer of a call, or a status where reading the answer would have ended the task.
+/// Awaits a call, and converts a panic while decoding its response into a status.
 ///
-/// FIXME: tonic 0.14.9 panics on status details that are not base64. A hostile server could so stop
-/// the task that called it. When the test below fails without this function, tonic has been mended,
-/// and it can go.
+/// FIXME: tonic 0.14.9 panics on status details that are not base64, so a hostile server could kill the calling task.
+/// Remove this function once tonic is fixed, which makes the test below fail.
 pub async fn contained<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    // What the call had borrowed is dropped with it; nothing half-changed is looked at again.
+    // The call's borrows are dropped with it, so no inconsistent state is observed.
     AssertUnwindSafe(call).catch_unwind().await.unwrap_or_else(|_| {
         let text = "invalid gRPC response";
         Err(status(Code::Internal, Reason::AnswerUnreadable, text, &[]))

@@ -1,6 +1,7 @@
-//! Who calls: the address a call came from before anybody passed it on, the program that made it, and the trace it belongs
-//! to. A process that calls others while it handles a call names them, in the headers `coffer-caller`, `coffer-program` and
-//! `traceparent`; the first two are believed of gateways and metadata members, which show a certificate.
+//! Caller attribution: the original client address, user agent and trace of a call.
+//!
+//! A server propagates them to downstream calls in the headers `coffer-caller`, `coffer-program` and `traceparent`. The
+//! first two are trusted only from gateways and metadata members, authenticated by certificate.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
@@ -15,39 +16,38 @@ use crate::grpc::server::ConnectionInfo;
 use crate::observe::audit::Note;
 use crate::observe::trace::{self, TraceId};
 
-/// Names the caller's address to who is called.
+/// Carries the original caller's address.
 const CALLER_HEADER: &str = "coffer-caller";
-/// Names the caller's program.
+/// Carries the original caller's user agent.
 const PROGRAM_HEADER: &str = "coffer-program";
-/// By which proxies for HTTP name the addresses that a request came through.
+/// The chain of addresses recorded by HTTP proxies.
 const FORWARDED_FOR: &str = "x-forwarded-for";
-/// The roles that are believed.
+/// The roles whose caller headers are trusted.
 const BELIEVED: [&str; 2] = ["gateway", "metadata"];
-/// What a program says of itself is cut after so many characters.
+/// Longer user agents are truncated.
 const PROGRAM_CHARS_MAX: usize = 64;
 
 tokio::task_local! {
     static CALLER: Caller;
 }
 
-/// Who made a call first, and what it belongs to.
+/// The original caller of a request, and its trace.
 #[derive(Clone, Debug)]
 pub(crate) struct Caller {
-    /// Where the call came from first; none where its connection is not known.
+    /// The original address; `None` if the connection is unknown.
     pub(crate) address: Option<IpAddr>,
-    /// Whether the connection comes from there.
+    /// Whether `address` is the remote end of the connection.
     pub(crate) is_direct: bool,
-    /// What the program says of itself.
+    /// The user agent.
     pub(crate) program: Option<Arc<str>>,
-    /// The trace that the call belongs to.
     pub(crate) trace: TraceId,
-    /// What the audit log will say of it.
+    /// The call's audit log annotations.
     pub(crate) note: Note,
 }
 
 impl Caller {
-    /// Who sent this request. `proxies` are the networks whose word is taken for where a request came from; `exported` is the
-    /// trace where there is a span for the call.
+    /// Identifies the caller of a request. `proxies` are the networks whose `x-forwarded-for` is trusted; `exported` is
+    /// the trace of the call's span, if it has one.
     pub(crate) fn of<B>(
         request: &Request<B>,
         proxies: &[Network],
@@ -70,24 +70,24 @@ impl Caller {
         Self { address, is_direct, program, trace, note: Note::default() }
     }
 
-    /// Runs `work` for this caller.
+    /// Runs `work` with this as the current caller.
     pub(crate) async fn scope<T>(self, work: impl Future<Output = T>) -> T {
         CALLER.scope(self, work).await
     }
 }
 
-/// The printable part of what a program says of itself.
+/// Truncates a user agent and drops unprintable characters.
 fn program_name(header: &HeaderValue) -> Arc<str> {
     let printable = header.as_bytes().iter().filter(|byte| (b' '..=b'~').contains(byte));
     printable.take(PROGRAM_CHARS_MAX).map(|byte| char::from(*byte)).collect::<String>().into()
 }
 
-/// Who sent a request, as far as that is known.
+/// The original address of a request, if known.
 pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<IpAddr> {
     request.extensions().get::<Caller>()?.address
 }
 
-/// What counts as one caller where places are shared out: an address, or of IPv6 a network of 64 bits.
+/// The key for per-caller limits: an IPv4 address, or the /64 of an IPv6 address.
 pub fn network_of(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(it) => IpAddr::V6(Ipv6Addr::from_bits(it.to_bits() & (u128::MAX << 64))),
@@ -95,7 +95,7 @@ pub fn network_of(address: IpAddr) -> IpAddr {
     }
 }
 
-/// The caller whose call is being handled, if any, captured for work that another task does for it.
+/// The current caller, if any, captured for work on another task.
 #[derive(Debug, Default)]
 pub struct CapturedCaller(Option<Caller>);
 
@@ -119,13 +119,13 @@ pub fn for_present_caller<T>(work: impl Future<Output = T>) -> impl Future<Outpu
     CapturedCaller::current().scope(work)
 }
 
-/// Says that another process has refused what the call that is being handled asked for, and has a line of its own.
+/// Marks the current call as rejected by another server, which writes the audit event.
 pub fn refused_elsewhere() {
-    // Work that belongs to no call has no line either.
+    // Outside a call there is no event to mark.
     let _ = CALLER.try_with(|caller| caller.note.decided_elsewhere());
 }
 
-/// Names the one whose call is being handled to who is called meanwhile, and the trace.
+/// Adds the current caller and trace to the headers of a downstream call.
 pub(crate) fn pass_on(headers: &mut HeaderMap) {
     let caller = CALLER.try_with(Caller::clone).ok();
     trace::pass_on(headers, caller.as_ref().map(|caller| caller.trace));
@@ -143,7 +143,7 @@ fn named(headers: &HeaderMap) -> Option<IpAddr> {
     parse(headers.get(CALLER_HEADER)?.to_str().ok()?)
 }
 
-/// The last address that is not a proxy's: those before it are what the caller says of itself.
+/// The last forwarded address that is not a trusted proxy. Earlier entries could be forged by the caller.
 fn behind_proxies(direct: IpAddr, headers: &HeaderMap, proxies: &[Network]) -> IpAddr {
     let is_proxy = |address: &IpAddr| proxies.iter().any(|network| network.contains(*address));
     let mut caller = direct;
@@ -165,29 +165,27 @@ fn parse(text: &str) -> Option<IpAddr> {
     text.trim().parse::<IpAddr>().ok().map(|address| address.to_canonical())
 }
 
-/// The addresses that begin with the same bits, as in `10.0.0.0/8`. An address by itself is a network of one.
+/// A CIDR range, such as `10.0.0.0/8`. A bare address is a range of one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Network(IpNet);
 
-/// Text that is no network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid network: expected an IP address or a CIDR range, such as 10.0.0.0/8")]
 pub struct InvalidNetwork;
 
 impl Network {
-    /// The network of this many bits that an address is in; that of the address alone where it has fewer.
+    /// The network of `address` with a prefix of `bits`, capped at the address length.
     pub fn of(address: IpAddr, bits: u8) -> Self {
         let host = IpNet::from(address.to_canonical());
         Self(IpNet::new(host.addr(), bits).map_or(host, |network| network.trunc()))
     }
 
-    /// Those who share an address with each other, as a rule: a /24 of IPv4, a /48 of IPv6.
+    /// The network that one site typically uses: an IPv4 /24 or an IPv6 /48.
     pub fn around(address: IpAddr) -> Self {
         let address = address.to_canonical();
         Self::of(address, if address.is_ipv4() { 24 } else { 48 })
     }
 
-    /// Whether the address is in the network.
     pub fn contains(&self, address: IpAddr) -> bool {
         self.0.contains(&address.to_canonical())
     }
@@ -255,7 +253,7 @@ mod tests {
         for (direct, given, expected) in [
             ("192.0.2.1", "198.51.100.1", "192.0.2.1"),
             ("10.0.0.1", "198.51.100.1", "198.51.100.1"),
-            // What the caller wrote itself comes first, and does not count.
+            // Entries that the caller supplied come first and are ignored.
             ("10.0.0.1", "127.0.0.1, 198.51.100.1", "198.51.100.1"),
             ("10.0.0.1", "127.0.0.1, 198.51.100.1, 10.0.0.2", "198.51.100.1"),
             ("10.0.0.1", "198.51.100.1, somebody", "10.0.0.1"),

@@ -1,5 +1,5 @@
-//! gRPC channels to other processes: made at once, connected when first used, connected again by
-//! themselves, each time with the present certificates.
+//! gRPC client channels and a channel pool. Channels connect lazily and reconnect automatically, each time with the
+//! current certificates.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -26,17 +26,16 @@ use crate::tcp;
 use crate::tls::LiveTls;
 use crate::tls::process_id::{ProcessId, process_of_certificate};
 
-/// What this program says of itself to servers.
+/// The user agent.
 const PROGRAM: &str = concat!("coffer/", env!("CARGO_PKG_VERSION"));
-/// How long connecting and shaking hands may take together.
+/// Timeout for the TCP connection and TLS handshake together.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// A server that is silent while a request is under way is asked this often whether it is there.
+/// The keepalive ping interval while a request is in flight.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(5);
-/// How long the answer may take.
+/// Timeout for a ping's acknowledgement.
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A channel. A call on it that is made while another is handled names that one's span and caller to the server.
-/// Clones share their connection.
+/// A channel that propagates the current trace and caller to the server. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Channel {
     inner: transport::Channel,
@@ -65,12 +64,12 @@ impl Service<Request<Body>> for Channel {
     }
 }
 
-/// What a client shows and accepts.
+/// A client's TLS configuration.
 #[derive(Clone, Debug)]
 pub enum ClientTls {
-    /// Always the same.
+    /// A static configuration.
     Fixed(Arc<ClientConfig>),
-    /// What the files hold at the time of connecting.
+    /// Reloaded from files; each connection uses the latest.
     Live(Arc<LiveTls>),
 }
 
@@ -101,15 +100,15 @@ impl From<&Arc<LiveTls>> for ClientTls {
     }
 }
 
-/// How a channel behaves. [`ChannelOptions::standard`] is where to begin.
+/// Channel settings. Start from [`ChannelOptions::standard`].
 #[derive(Clone, Debug)]
 pub struct ChannelOptions {
-    /// How long connecting and shaking hands may take together.
+    /// Timeout for the TCP connection and TLS handshake together.
     pub connect_timeout: Duration,
-    /// How long a request may take until its answer begins. tonic answers `Cancelled` then.
+    /// Timeout until the response starts. tonic reports it as `Cancelled`.
     pub request_timeout: Option<Duration>,
-    /// Who the server's certificate has to say it is. Without it any server with a certificate of
-    /// the authority and the right host name will do.
+    /// The identity required in the server's certificate. If `None`, any certificate from the CA for the host name is
+    /// accepted.
     pub expected_process: Option<ProcessId>,
     /// Makes a channel for a [slow link](slow), whose traffic is reported here.
     pub slow: Option<Progress>,
@@ -127,22 +126,20 @@ impl ChannelOptions {
     }
 }
 
-/// Why there is no channel. (That nobody answers is found out by the first call.)
+/// Why a channel could not be created. Connection failures surface on the first call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChannelError {
     #[error("invalid address {addr:?}: expected host:port")]
     InvalidAddress {
-        /// What was given.
         addr: String,
     },
     #[error("{server_name:?} is neither a host name nor an IP address")]
     InvalidServerName {
-        /// What was given.
         server_name: String,
     },
 }
 
-/// Why there is no connection.
+/// Why an eager connection failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     #[error(transparent)]
@@ -153,8 +150,8 @@ pub enum ConnectError {
     TooSlow,
 }
 
-/// A channel to `addr` (`host:port`) that accepts a server whose certificate is good for
-/// `server_name`. Nothing is connected yet. It has to be called within a tokio runtime.
+/// Creates a channel to `addr` (`host:port`) without connecting. The server's certificate must be valid for
+/// `server_name`. Requires a tokio runtime.
 pub fn connect_lazy(
     addr: &str,
     server_name: &str,
@@ -164,9 +161,8 @@ pub fn connect_lazy(
     connect_lazy_any(&[(addr, server_name)], tls, options)
 }
 
-/// As [`connect_lazy`], to whichever of several servers that are all the same: each has an address and a name
-/// its certificate is good for. Any one is taken first; where a connection fails or takes too long, the next
-/// attempt is made at the next one.
+/// Like [`connect_lazy`], with failover between equivalent servers, each given as address and certificate name. Starts
+/// with a random one, and moves to the next when connecting fails or times out.
 pub fn connect_lazy_any(
     servers: &[(&str, &str)],
     tls: impl Into<ClientTls>,
@@ -180,8 +176,7 @@ pub fn connect_lazy_any(
     Ok(Channel { inner: channel, is_slow: options.slow.is_some() })
 }
 
-/// As [`connect_lazy`], and connected: whoever gets the channel knows that the server is there, and that it is
-/// who it has to be. Should the connection break, calls connect again.
+/// Like [`connect_lazy`], but connects and authenticates the server first. Calls reconnect if the connection breaks.
 pub async fn connect(
     addr: &str,
     server_name: &str,
@@ -203,7 +198,7 @@ pub async fn connect(
     }
 }
 
-/// The endpoint a channel is of, and where its connections lead.
+/// Builds a channel's endpoint and the target of its connector.
 fn prepared(
     servers: &[(&str, &str)],
     tls: ClientTls,
@@ -212,7 +207,7 @@ fn prepared(
     let none = || ChannelError::InvalidAddress { addr: String::new() };
     let endpoints: Vec<Endpoint> =
         servers.iter().map(|(addr, _)| endpoint_of(addr)).collect::<Result<_, _>>()?;
-    // The address in it is what calls are said to be for; where they go is up to the connector.
+    // The endpoint's address only sets the request authority; the connector chooses the server.
     let endpoint = endpoints.into_iter().next().ok_or_else(none)?;
     let servers: Vec<(String, ServerName<'static>)> = servers
         .iter()
@@ -242,7 +237,7 @@ fn prepared(
         Some(limit) => endpoint.timeout(limit),
         None => endpoint,
     };
-    // So that many clients with one list do not all use its first server.
+    // Start at a random server to spread the load of clients that share a list.
     let first = RandomState::new().hash_one(0) % servers.len() as u64;
     let target = Arc::new(Target {
         servers,
@@ -256,7 +251,7 @@ fn prepared(
 
 fn endpoint_of(addr: &str) -> Result<Endpoint, ChannelError> {
     let invalid_address = || ChannelError::InvalidAddress { addr: addr.to_owned() };
-    // The scheme is http because the TLS is ours; for https tonic would ask for its own.
+    // Use http because the connector does the TLS; with https, tonic would require its own.
     let endpoint =
         Endpoint::from_shared(format!("http://{addr}")).map_err(|_| invalid_address())?;
     let authority = endpoint.uri().authority().filter(|authority| authority.as_str() == addr);
@@ -266,7 +261,7 @@ fn endpoint_of(addr: &str) -> Result<Endpoint, ChannelError> {
     Ok(endpoint)
 }
 
-/// Where a channel leads to.
+/// The servers that a channel connects to.
 struct Target {
     servers: Vec<(String, ServerName<'static>)>,
     /// The server that is tried next.
@@ -277,8 +272,8 @@ struct Target {
 }
 
 impl Target {
-    /// One attempt at one server; the one that worked is taken again next time. An attempt that takes too
-    /// long is dropped, so the next one is chosen before it begins.
+    /// Tries one server, and stays with it on success. `next` advances before the attempt, because a timeout drops this
+    /// future.
     async fn connect(&self) -> io::Result<TlsStream<Metered>> {
         let at = self.next.fetch_add(1, Ordering::Relaxed) % self.servers.len();
         let (addr, name) = &self.servers[at];
@@ -303,7 +298,7 @@ impl Target {
     }
 }
 
-/// Somebody else answers at the address.
+/// The server at an address has an unexpected identity.
 #[derive(Debug, thiserror::Error)]
 #[error("expected {expected} at this address, found {}", found.as_ref().map_or("a certificate without a peer id".to_owned(), ProcessId::to_string))]
 struct WrongPeer {
@@ -311,9 +306,7 @@ struct WrongPeer {
     found: Option<ProcessId>,
 }
 
-/// Channels that are kept for the next call, at most a given number. Clones of a channel share one
-/// connection, so everybody who asks for the same target gets the same one. A channel that is pushed
-/// out lives on with those who hold it.
+/// A bounded pool of channels, with one shared connection per target. An evicted channel stays usable by its holders.
 #[derive(Debug)]
 pub struct ChannelPool {
     tls: ClientTls,
@@ -329,12 +322,12 @@ struct Key {
 }
 
 impl ChannelPool {
-    /// A pool of at most `channels_max` channels that all behave alike.
+    /// A pool of at most `channels_max` channels with the same options.
     pub fn new(tls: impl Into<ClientTls>, options: ChannelOptions, channels_max: usize) -> Self {
         Self { tls: tls.into(), options, channels: BoundedCache::new(channels_max, None) }
     }
 
-    /// The channel to `addr`, as [`connect_lazy`] makes it, with the peer the options expect.
+    /// Returns or lazily creates the channel to `addr`, with the pool's expected peer.
     pub fn channel(&self, addr: &str, server_name: &str) -> Result<Channel, ChannelError> {
         self.keep(addr, server_name, self.options.expected_process.clone())
     }
@@ -349,7 +342,7 @@ impl ChannelPool {
         self.keep(addr, server_name, Some(peer.clone()))
     }
 
-    /// Forgets the channels to `addr`, such as those of a process that has moved.
+    /// Drops the channels to `addr`, for example after a server has moved.
     pub fn forget(&self, addr: &str) {
         self.channels.retain(|key, _| key.addr != addr);
     }
@@ -372,7 +365,7 @@ impl ChannelPool {
     }
 }
 
-/// The host of `host:port`, without the brackets of an IPv6 address: what a certificate has to be good for.
+/// The host of `host:port`, without IPv6 brackets, as used for certificate validation.
 pub fn host_of(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)

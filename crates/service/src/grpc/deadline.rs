@@ -1,5 +1,5 @@
-//! Calls that are not answered by their deadline, which the client names in a header: they are ended here, a
-//! moment before tonic would do it. It says `Cancelled` then, which to a client means that it gave up by itself.
+//! Enforces the client's `grpc-timeout` just before tonic would, so that the call fails with `DeadlineExceeded`. tonic
+//! reports `Cancelled`, which suggests that the client gave up.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -14,14 +14,13 @@ use tower::Service;
 
 use crate::grpc::status::{Reason, status};
 
-/// gRPC's own header for how long a call may take.
 const TIMEOUT_HEADER: &str = "grpc-timeout";
-/// The most digits its number has.
+/// Maximum number of digits in the header value.
 const DIGITS_MAX: usize = 8;
-/// How much earlier than tonic a call is ended: the clock of its timers goes by milliseconds.
+/// How much earlier than tonic a call is ended. Timers have millisecond resolution.
 pub(crate) const LEAD: Duration = Duration::from_millis(2);
 
-/// A service whose answers begin in time, or are that it was too late.
+/// Fails calls whose response does not start before the deadline.
 #[derive(Clone, Debug)]
 pub(crate) struct InTime<S> {
     inner: S,
@@ -54,7 +53,7 @@ where
         let limit = asked.into_iter().chain(self.limit).min();
         let answered = self.inner.call(request);
         let Some(limit) = limit else { return Box::pin(answered) };
-        // The time runs from here on, and not from when the answer is first waited for.
+        // Start the timer here, not at the first poll.
         let answered = timeout(limit, answered);
         Box::pin(async move {
             answered.await.unwrap_or_else(|_| {
@@ -65,7 +64,7 @@ where
     }
 }
 
-/// How long the client says that the call may take. What cannot be read is no limit, as with tonic.
+/// The client's timeout. As in tonic, a malformed header means none.
 pub(crate) fn asked(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(TIMEOUT_HEADER)?.to_str().ok()?;
     let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;

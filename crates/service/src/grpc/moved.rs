@@ -1,11 +1,11 @@
-//! Processes that have moved, while the signed records still name their former addresses. Whoever answers there is checked
-//! as before: by a certificate that is good for the host of the signed address, and by its id.
+//! Address overrides for servers that have moved while signed records still list their old addresses. The server is
+//! still authenticated by its ID and by a certificate for the signed host.
 
 use std::str::FromStr;
 
 use crate::config::{Reader, host_port};
 
-/// One process that has moved: `FORMER=PRESENT`, both `host:port`.
+/// One override, `OLD=NEW`, both `host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Move {
     former: String,
@@ -22,19 +22,19 @@ impl FromStr for Move {
     }
 }
 
-/// Where processes are now.
+/// The configured address overrides.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Moved(Vec<Move>);
 
 impl Moved {
-    /// Reads `moved`; without it nobody has moved.
+    /// Reads the optional `moved` key.
     pub fn read(reader: &Reader<'_>) -> Self {
         let expected =
             "a list of OLD=NEW pairs of host:port, such as [\"10.0.0.1:7421=10.1.0.1:7421\"]";
         Self(reader.list_of_parsed("moved", expected))
     }
 
-    /// The present address of the process that a record names at `address`.
+    /// Maps a signed address to the server's current one.
     pub fn present<'a>(&'a self, address: &'a str) -> &'a str {
         let moved = self.0.iter().find(|moved| moved.former == address);
         moved.map_or(address, |moved| &moved.present)

@@ -1,14 +1,13 @@
-//! Connections that have to get on: how far each one's requests and answers are, and when one that
-//! does not move is closed.
+//! Slow-client protection: tracks the progress of each connection's requests and responses, and closes connections that
+//! are idle, stalled or flooding.
 //!
-//! A [`Traffic`] belongs to one connection. The layer ([`Paced`]) tells it of requests that begin and
-//! end, of bytes of messages that are not whole yet, and of answers that wait for the client to take
-//! them; the connection's stream asks it [`Traffic::verdict`] now and then. Nothing here reads a
-//! frame: what is wrong on the level of HTTP/2 is left to the library.
+//! Each connection has one [`Traffic`]. The [`Paced`] layer reports to it the requests that start and end, the bytes of
+//! incomplete messages, and the responses that the client has not consumed. The connection's stream polls
+//! [`Traffic::verdict`] periodically. HTTP/2 protocol errors are left to the library.
 //!
-//! Whose turn it is decides who may be waited for. A handler may think for as long as it likes, and
-//! an answer that has nothing to say yet (a watch) may be silent. A client may not stop in the middle
-//! of a message, nor leave an answer lying. Between messages it may be silent where the handler says so.
+//! Only waits caused by the client time out. A handler may take any time, and a streaming response may be idle. A
+//! client must not stall within a message or stop reading a response. It may pause between messages if the handler
+//! allows that.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -32,38 +31,38 @@ use tower::Service;
 use crate::grpc::server::{ConnectionInfo, ServerLimits};
 use crate::grpc::status::{Reason, status, status_with_retry};
 
-/// What has to move within a time limit for it to begin anew: a client at 2 KiB/s is still waited for.
+/// The bytes that must be transferred to reset a timeout. A client at 2 KiB/s is still served.
 const MOVED_BYTES_MIN: usize = 64 << 10;
-/// One request counts at most this much as unfinished: a message is never larger, and the messages of
-/// a stream leave one by one.
+/// The most buffered bytes charged to one request. No message is larger, and a stream's messages are consumed one at a
+/// time.
 const UNFINISHED_BYTES_MAX: usize = 8 << 20;
-/// The last bytes of a large part of an answer go by themselves. hyper asks for what comes after a part
-/// when it hands the part over, not when the client has room for it; but it hands the next part over
-/// only once there is room behind all before it. So who asks for more after the tail has taken the rest.
+/// The last bytes of a large response frame are sent separately. hyper polls for the next frame when it queues one, not
+/// when the client has read it, but it queues a frame only once flow control has admitted all earlier ones. A poll
+/// after the tail therefore shows that the client has consumed the rest.
 const TAIL_BYTES: usize = 16;
-/// Parts up to this size go whole: what may be left behind of them is not worth another frame.
+/// Frames up to this size are not split: the bytes that might stay buffered do not justify another frame.
 const WHOLE_BYTES_MAX: usize = 16 << 10;
-/// What a caller is told to wait when too many messages are unfinished.
+/// The retry hint when too many request bytes are buffered.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
 
-/// What a connection deserves.
+/// The result of checking a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
-    /// It gets on.
+    /// It is making progress.
     GoOn,
-    /// It is not used; closing it harms nobody.
+    /// It is unused and can be closed.
     Idle,
-    /// The client leaves answers lying.
+    /// The client is not reading its responses.
     Stalled,
-    /// It sends frame after frame and nothing comes of them.
+    /// It sends frames that advance no request.
     Useless,
 }
 
-/// Bytes of messages that are not whole yet, of a whole server.
+/// The server-wide count of bytes in incomplete messages.
 #[derive(Debug, Default)]
 pub(crate) struct Unfinished(AtomicUsize);
 
-/// How far the requests of one connection are.
+/// The progress of one connection's requests.
 #[derive(Debug)]
 pub(crate) struct Traffic {
     limits: ServerLimits,
@@ -76,12 +75,12 @@ struct State {
     /// The number of the next request.
     next: u64,
     under_way: usize,
-    /// Since when no request is under way.
+    /// When the last request ended.
     quiet_since: Instant,
-    /// Answers that the client has to take, by the number of their request, since when.
+    /// When each response began waiting for the client, by request number.
     untaken: BTreeMap<u64, Instant>,
     unfinished: usize,
-    /// Bytes received since a request last got on.
+    /// Bytes received since a request last made progress.
     useless: usize,
     /// Bytes sent since `sent_since`.
     sent: usize,
@@ -104,7 +103,7 @@ impl Traffic {
         Arc::new(Self { limits, unfinished_of_all, state: Mutex::new(state) })
     }
 
-    /// How often a connection is to be judged, so that no limit is overstepped by more than a quarter.
+    /// The check interval, chosen so that no timeout is exceeded by more than a quarter.
     pub(crate) fn judge_every(&self) -> Duration {
         let ServerLimits { idle_timeout, answer_stall_timeout, .. } = self.limits;
         idle_timeout.min(answer_stall_timeout) / 4
@@ -130,14 +129,14 @@ impl Traffic {
         }
     }
 
-    /// Bytes came, of whatever kind.
+    /// Records raw bytes received.
     pub(crate) fn received(&self, bytes: usize) -> Verdict {
         let mut state = self.state();
         state.useless = state.useless.saturating_add(bytes);
         if state.useless > self.limits.useless_bytes_max { Verdict::Useless } else { Verdict::GoOn }
     }
 
-    /// Bytes left, of whatever kind.
+    /// Records raw bytes sent.
     pub(crate) fn sent(&self, bytes: usize) {
         let mut state = self.state();
         state.sent = state.sent.saturating_add(bytes);
@@ -152,7 +151,7 @@ impl Traffic {
         UnderWay { traffic: Arc::clone(self), number }
     }
 
-    /// Counts bytes of a message that is not whole yet, if there is room for them.
+    /// Reserves buffer space for bytes of an incomplete message. Returns false if a limit would be exceeded.
     fn hold(&self, bytes: usize) -> bool {
         let mut state = self.state();
         state.useless = 0;
@@ -173,20 +172,20 @@ impl Traffic {
         self.unfinished_of_all.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Nothing panics while it holds the lock.
+    /// No code panics while holding this lock.
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock()
     }
 }
 
-/// A request that has begun and not ended.
+/// Counts a request as in flight until dropped.
 struct UnderWay {
     traffic: Arc<Traffic>,
     number: u64,
 }
 
 impl UnderWay {
-    /// A part of the answer is there for the client to take.
+    /// Records that response data is waiting for the client.
     fn given(&self) {
         let now = Instant::now();
         let mut state = self.traffic.state();
@@ -196,7 +195,7 @@ impl UnderWay {
         state.untaken.insert(self.number, now);
     }
 
-    /// The client has taken all there was.
+    /// Records that the client has consumed all response data so far.
     fn taken(&self) {
         let mut state = self.traffic.state();
         state.useless = 0;
@@ -215,9 +214,9 @@ impl Drop for UnderWay {
     }
 }
 
-/// What an answer holds until the client has taken it, such as room in a bound of what is under way.
+/// A guard, such as a permit, that is held until the client has consumed the response.
 #[derive(Clone)]
-struct Held(#[expect(dead_code, reason = "it is held, not looked at")] Arc<dyn Any + Send + Sync>);
+struct Held(#[expect(dead_code, reason = "held only for its destructor")] Arc<dyn Any + Send + Sync>);
 
 impl fmt::Debug for Held {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -225,40 +224,39 @@ impl fmt::Debug for Held {
     }
 }
 
-/// Keeps `held` until the client has taken the whole answer these extensions belong to, or is gone.
-/// Without it a permit is given back when the handler returns, while the answer's bytes lie in memory
-/// for as long as the client likes.
+/// Keeps `held` until the client has consumed the whole response or disconnected. Otherwise a permit is released when
+/// the handler returns, while a slow client keeps the response in memory.
 pub fn hold_until_taken(answer: &mut Extensions, held: impl Any + Send + Sync) {
     answer.insert(Held(Arc::new(held)));
 }
 
-/// How long the client of a call may be silent between two messages; not set: no longer than within one.
+/// The longest pause allowed between a call's messages. If unset, the timeout within a message applies.
 #[derive(Clone, Debug, Default)]
 struct Pauses(Arc<OnceLock<Duration>>);
 
-/// Lets the client of this call be silent for `pause_max` before each of its messages. A handler that takes a
-/// stream says so before it asks for the first one.
+/// Lets the client pause for up to `pause_max` before each message. A streaming handler must call this before it reads
+/// the first one.
 pub fn allow_pauses<T>(request: &tonic::Request<T>, pause_max: Duration) {
     if let Some(Pauses(pauses)) = request.extensions().get() {
-        // The first word counts.
+        // Only the first call has an effect.
         let _ = pauses.set(pause_max);
     }
 }
 
-/// How far a request is within its messages. gRPC puts five bytes before each: a flag, and its length.
+/// Tracks gRPC message boundaries. Each message has a five-byte header: a flag and its length.
 #[derive(Debug, Default)]
 struct Progress {
     head_bytes: usize,
-    /// The last four bytes of the head.
+    /// The message length: the last four bytes of the header.
     length: u32,
-    /// What is still to come of a message behind its head.
+    /// Bytes of the message body still to arrive.
     left: usize,
-    /// What has come of the message that is not whole, its head included.
+    /// Bytes received of the current message, including its header.
     begun: usize,
 }
 
 impl Progress {
-    /// Goes on by `bytes`; says whether a message has become whole.
+    /// Consumes `bytes`. Returns whether a message was completed.
     fn pass(&mut self, mut bytes: &[u8]) -> bool {
         const HEAD_BYTES: usize = 5;
         let mut ended = false;
@@ -291,7 +289,7 @@ impl Progress {
     }
 }
 
-/// A service whose requests and answers have to get on.
+/// A service that enforces progress on requests and responses.
 #[derive(Clone, Debug)]
 pub(crate) struct Paced<S> {
     inner: S,
@@ -333,16 +331,16 @@ where
     }
 }
 
-/// A request's message on its way in.
+/// A request body with a stall timeout and buffer accounting.
 struct Arriving {
     inner: Body,
     traffic: Arc<Traffic>,
     pauses: Pauses,
     progress: Progress,
     unfinished: usize,
-    /// Bytes since the client was first waited for.
+    /// Bytes received since the timeout was last reset.
     moved: usize,
-    /// Runs while the client is waited for.
+    /// The timeout, armed while waiting for the client.
     limit: Option<Pin<Box<Sleep>>>,
 }
 
@@ -357,7 +355,7 @@ impl Arriving {
         let mut unfinished = self.unfinished.saturating_add(bytes.len());
         let mut gets_on = self.moved >= MOVED_BYTES_MIN;
         if self.pauses.0.get().is_some() {
-            // Each message has a time of its own, and is the handler's as soon as it is whole.
+            // Each message has its own timeout, and stops counting as buffered once complete.
             let begins = self.progress.is_between_messages() && !bytes.is_empty();
             gets_on |= self.progress.pass(bytes) || begins;
             unfinished = self.progress.begun;
@@ -380,7 +378,7 @@ impl Arriving {
         Ok(())
     }
 
-    /// How long the client may send next to nothing from here on.
+    /// The stall timeout that applies at the current position.
     fn silence_max(&self) -> Duration {
         let pause = self.pauses.0.get().filter(|_| self.progress.is_between_messages());
         pause.copied().unwrap_or(self.traffic.limits.arrival_timeout)
@@ -426,10 +424,10 @@ impl Drop for Arriving {
     }
 }
 
-/// An answer on its way out. It is asked for more only when the client has room for more.
+/// A response body that tracks consumption. It is polled only when the client can accept more.
 struct Leaving {
     inner: Body,
-    /// The tail of the part that was given last.
+    /// The tail split off the previous frame.
     tail: Option<Bytes>,
     under_way: UnderWay,
     _held: Option<Held>,

@@ -1,7 +1,8 @@
-//! Messages that leave as the pieces they were made of. tonic encodes a message into one buffer of its own;
-//! for megabytes that costs more than to encrypt them. Who has a message in pieces attaches them to the
-//! request or the answer: what sends it ([`Channel`](crate::grpc::channel::Channel), [`InPieces`]) then sends
-//! these, and the message itself is not encoded. Where nobody looks for them, they do no harm.
+//! Zero-copy sending of pre-encoded messages.
+//!
+//! tonic copies each message into one buffer, which for megabytes costs more than encrypting them. A sender can instead
+//! attach the encoded message as a list of buffers. [`Channel`](crate::grpc::channel::Channel) and [`InPieces`] send
+//! those and skip the encoding; other transports ignore them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,29 +18,29 @@ use tonic::body::Body;
 use tonic::server::NamedService;
 use tower::Service;
 
-/// What stands before a message (gRPC over HTTP/2, Length-Prefixed-Message).
+/// Size of the gRPC Length-Prefixed-Message header.
 const PREFIX_BYTES: usize = 5;
 
-/// An encoded message in pieces.
+/// An encoded message as a list of buffers.
 #[derive(Clone, Debug)]
 struct Pieces(Arc<[Bytes]>);
 
-/// Attaches the encoded message of a request or an answer to its extensions.
+/// Attaches a pre-encoded message to the extensions of a request or response.
 pub fn attach(extensions: &mut Extensions, pieces: Vec<Bytes>) {
-    // A message may be as long as the prefix can say; otherwise it is encoded, and refused there.
+    // If the length overflows the prefix, fall back to tonic's encoder, which rejects the message.
     if u32::try_from(pieces.iter().map(Bytes::len).sum::<usize>()).is_ok() {
         extensions.insert(Pieces(pieces.into()));
     }
 }
 
-/// Lets a request leave in pieces, if it has some.
+/// Replaces a request's body with its attached buffers, if any.
 pub(crate) fn in_place_of(request: &mut Request<Body>) {
     if let Some(pieces) = request.extensions_mut().remove::<Pieces>() {
         *request.body_mut() = Body::new(Leaving::new(&pieces, None));
     }
 }
 
-/// A message that leaves in pieces.
+/// A body that yields the attached buffers.
 struct Leaving {
     pieces: VecDeque<Bytes>,
     trailers: Option<HeaderMap>,
@@ -76,12 +77,12 @@ impl HttpBody for Leaving {
     }
 }
 
-/// A service whose answers leave in pieces, where they have some.
+/// A service that replaces response bodies with their attached buffers, if any.
 #[derive(Clone, Debug)]
 pub struct InPieces<S>(S);
 
 impl<S> InPieces<S> {
-    /// Wraps a service as tonic generates it.
+    /// Wraps a tonic-generated service.
     pub const fn new(service: S) -> Self {
         Self(service)
     }

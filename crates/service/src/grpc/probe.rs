@@ -1,5 +1,5 @@
-//! The certificate that a server shows to whoever connects: until when it is good, or why it is not trusted. Nothing is
-//! asked of the server.
+//! TLS certificate probe: connects to a server and reports its certificate's validity period, or why it is untrusted.
+//! Makes no RPC.
 
 use std::io;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use crate::tcp;
 use crate::tls::{Validity, client_config_without_certificate};
 
-/// Why no trusted certificate was shown.
+/// Why a server did not present a trusted certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum ShownError {
     #[error("its certificate has expired")]
@@ -29,8 +29,8 @@ pub enum ShownError {
     TooSlow,
 }
 
-/// From when to when the certificate counts that the server at `address` (`host:port`) shows, if it is good for
-/// `server_name` under one of these authorities (DER).
+/// Returns the validity period of the certificate at `address` (`host:port`), if it is valid for `server_name` under
+/// one of `authorities` (DER).
 pub async fn shown_certificate(
     address: &str,
     server_name: &str,
@@ -52,7 +52,7 @@ pub async fn shown_certificate(
     validity.ok_or_else(|| ShownError::Failed("its certificate cannot be parsed".to_owned()))
 }
 
-/// Why a server was not trusted, if that is what an error of a connection comes from. More attempts find the same.
+/// The certificate error behind a connection failure, if any. Retrying does not help with these.
 pub fn distrust(error: &(dyn std::error::Error + 'static)) -> Option<ShownError> {
     let mut cause = Some(error);
     while let Some(error) = cause {
@@ -71,7 +71,7 @@ fn why(error: &io::Error) -> ShownError {
             E::Expired | E::ExpiredContext { .. } => ShownError::Ended,
             E::NotValidYet | E::NotValidYetContext { .. } => ShownError::NotYetGood,
             E::NotValidForName | E::NotValidForNameContext { .. } => ShownError::OtherName,
-            // The second, where that authority has the same name.
+            // `BadSignature` occurs when another CA has the same name.
             E::UnknownIssuer | E::BadSignature => ShownError::OtherAuthority,
             _ => ShownError::Failed(error.to_string()),
         },
@@ -101,7 +101,7 @@ mod tests {
         Ca(certificate.der().clone(), Issuer::new(params, key))
     }
 
-    /// Serves one connection with a certificate for `localhost` of these years.
+    /// Serves one connection with a certificate for `localhost` that is valid between these years.
     async fn serve(ca: &Ca, from: i32, to: i32) -> String {
         let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
         params.not_before = rcgen::date_time_ymd(from, 1, 1);
@@ -120,13 +120,13 @@ mod tests {
         let address = listener.local_addr().unwrap().to_string();
         tokio::spawn(async move {
             let (stream, _) = listener.accept().await.unwrap();
-            // That it fails is what most of these tests are about.
+            // Most tests expect the handshake to fail.
             let _ = TlsAcceptor::from(Arc::new(config)).accept(stream).await;
         });
         address
     }
 
-    /// Goal: each reason why a server is not trusted is told apart, for each has another way out.
+    /// Each cause has its own remedy, so each needs its own error.
     #[tokio::test]
     async fn it_is_said_why_a_server_is_not_trusted() {
         let (ca, other) = (authority(), authority());
@@ -151,7 +151,6 @@ mod tests {
         }
     }
 
-    /// Goal: what speaks no TLS, or nothing at all, is told in time.
     #[tokio::test]
     async fn who_speaks_no_tls_is_told_as_that() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -1,4 +1,4 @@
-//! Whether another attempt is worth it, and how long to wait for it.
+//! Retry classification, and exponential backoff with jitter.
 
 use std::time::Duration;
 
@@ -6,21 +6,20 @@ use tonic::Status;
 
 use crate::grpc::status::{is_retryable, retry_delay};
 
-/// How often and how slowly something is tried again.
+/// An exponential backoff policy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
-    /// The longest wait after the first failure; it doubles after each further one.
+    /// The maximum delay after the first failure. It doubles after each further one.
     pub first: Duration,
-    /// The wait never grows past this.
+    /// The cap on the delay.
     pub max: Duration,
-    /// How many attempts there are in all, the first included.
+    /// The total number of attempts, including the first.
     pub attempts: u32,
 }
 
 impl Backoff {
-    /// How long to wait after attempt number `attempt` (the first is 0) has failed, or `None` if it
-    /// was the last. The wait is between one half and the whole of the doubled distance, so that
-    /// callers who failed together do not come back together.
+    /// The delay after the zero-based `attempt` fails, or `None` if it was the last. It is jittered to between half and
+    /// all of the nominal delay, to avoid synchronised retries.
     pub fn delay(&self, attempt: u32, jitter: &mut Jitter) -> Option<Duration> {
         if attempt.saturating_add(1) >= self.attempts {
             return None;
@@ -33,29 +32,28 @@ impl Backoff {
     }
 }
 
-/// A source of numbers for scattering waits: the same seed gives the same numbers. Not for secrets.
+/// A seedable random source for jitter. Not cryptographically secure.
 #[derive(Clone, Debug)]
 pub struct Jitter(fastrand::Rng);
 
 impl Jitter {
-    /// A source that can be replayed.
     pub const fn seeded(seed: u64) -> Self {
         Self(fastrand::Rng::with_seed(seed))
     }
 
-    /// A source that differs from process to process.
+    /// Seeds from the operating system.
     pub fn random() -> Self {
-        // Without randomness the waits are merely the same everywhere.
+        // A fixed seed is harmless: it only synchronises the delays.
         Self::seeded(getrandom::u64().unwrap_or(0))
     }
 
-    /// A number from 0 up to `bound`, both possible.
+    /// A number in `0..=bound`.
     fn below(&mut self, bound: u64) -> u64 {
         self.0.u64(..=bound)
     }
 }
 
-/// What a failure says about another attempt.
+/// Whether a failed call should be retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Another attempt would fail the same way.
@@ -67,8 +65,7 @@ pub enum Verdict {
 }
 
 impl Verdict {
-    /// What a status says, by its code and its retry hint. The caller must know that repeating its
-    /// call does no harm.
+    /// Classifies a status by its code and retry hint. The caller must ensure that the call is idempotent.
     pub fn of(status: &Status) -> Self {
         match (is_retryable(status), retry_delay(status)) {
             (false, _) => Self::GiveUp,

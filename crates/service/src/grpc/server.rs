@@ -1,7 +1,7 @@
-//! The gRPC server of a process: it accepts, shakes hands, and hands ready connections to tonic.
+//! The gRPC server: accepts connections, performs the TLS handshake and passes them to tonic.
 //!
-//! tonic's own TLS cannot change its certificates, so the handshake is ours. There is no plain-text
-//! mode; only health and metrics have one ([`crate::process::health::Health::serve_plain`]).
+//! The handshake is done here because tonic's TLS cannot reload certificates. There is no plaintext mode, except for
+//! health and metrics ([`crate::process::health::Health::serve_plain`]).
 
 mod accept;
 mod limits;
@@ -43,35 +43,34 @@ use crate::observe::metrics::{Metrics, MetricsError, Sample};
 use crate::tls::LiveTls;
 use crate::tls::process_id::ProcessId;
 
-/// The largest HTTP/2 frame, on either side: one frame for a large message costs least.
+/// Maximum HTTP/2 frame size for clients and servers. Large frames make large messages cheapest.
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
-/// What may be under way to us on one stream, on either side.
+/// The HTTP/2 flow control window per stream, for clients and servers.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
-/// What may be under way to us on one connection, on either side.
+/// The HTTP/2 flow control window per connection, for clients and servers.
 pub const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
-/// Headers of a request in all. Ours are small; the largest is a proof of a session.
+/// Maximum total size of a request's headers. The largest one in use is the session proof.
 const HEADER_BYTES_MAX: u32 = 32 << 10;
 
-/// What a server has seen since it was made, for metrics.
+/// Connection counters for metrics.
 #[derive(Debug, Default)]
 pub struct ServerStats {
-    /// Connections that became ready.
+    /// Connections that completed the handshake.
     pub connections_ready: AtomicU64,
-    /// Connections closed because there were too many.
+    /// Connections rejected by a connection limit.
     pub connections_refused: AtomicU64,
-    /// Connections that were not ready in time, or whose certificate was refused.
+    /// Handshakes that failed or timed out.
     pub handshakes_failed: AtomicU64,
-    /// Connections that were closed because they were not used.
+    /// Connections closed as idle.
     pub connections_idle: AtomicU64,
-    /// Connections that were closed because their client stopped halfway, left answers lying, or sent
-    /// frames that led to nothing.
+    /// Connections closed because the client stalled, stopped reading or sent a flood of frames.
     pub connections_stuck: AtomicU64,
-    /// The places for connections of each server that counts here, and how many there are in all.
+    /// The connection semaphore and its capacity, for each server that shares these counters.
     places: Mutex<Vec<(Arc<Semaphore>, usize)>>,
 }
 
 impl ServerStats {
-    /// What servers will see that are [made with it](GrpcServer::with_stats), shown in `metrics`.
+    /// Creates counters for [`GrpcServer::with_stats`] and registers them in `metrics`.
     pub fn shown_in(metrics: &Metrics) -> Result<Arc<Self>, MetricsError> {
         let stats = Arc::<Self>::default();
         let shown = Arc::clone(&stats);
@@ -101,7 +100,7 @@ impl ServerStats {
     }
 }
 
-/// What is known of the connection a request came on; it is among the request's extensions.
+/// Details of a request's connection, available in its extensions.
 #[derive(Clone)]
 pub struct ConnectionInfo {
     tls: TlsConnectInfo<TcpConnectInfo>,
@@ -110,12 +109,11 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    /// Where the connection comes from.
     pub fn remote_addr(&self) -> Option<SocketAddr> {
         self.tls.get_ref().remote_addr()
     }
 
-    /// Who the peer's certificate says it is.
+    /// The identity in the peer's certificate.
     pub const fn peer(&self) -> Option<&ProcessId> {
         self.peer.as_ref()
     }
@@ -134,12 +132,12 @@ impl fmt::Debug for ConnectionInfo {
     }
 }
 
-/// Who the certificate of the process that sent `request` says it is. It is read once a connection.
+/// The identity in the certificate of the process that sent `request`. Parsed once per connection.
 pub fn calling_process<T>(request: &tonic::Request<T>) -> Option<&ProcessId> {
     request.extensions().get::<ConnectionInfo>()?.peer()
 }
 
-/// Whether a request came on a connection, and not from within the process.
+/// Whether a request arrived over the network instead of from within the process.
 pub fn is_remote<T>(request: &tonic::Request<T>) -> bool {
     request.extensions().get::<ConnectionInfo>().is_some()
 }
@@ -155,12 +153,11 @@ pub struct GrpcServer {
 }
 
 impl GrpcServer {
-    /// A server with the given certificates and bounds.
     pub fn new(tls: Arc<LiveTls>, limits: ServerLimits) -> Self {
         Self { tls, limits, stats: Arc::default(), web_origins: Vec::new(), pages: None }
     }
 
-    /// Also serves gRPC-Web, over HTTP/2 and HTTP/1.1, for pages of these origins; without any it does not.
+    /// Also serves gRPC-Web over HTTP/2 and HTTP/1.1 for these origins. An empty list disables it.
     #[must_use]
     pub fn with_web(self, web_origins: Vec<Origin>) -> Self {
         Self { web_origins, ..self }
@@ -172,22 +169,21 @@ impl GrpcServer {
         Self { pages, ..self }
     }
 
-    /// Counts what it sees in `stats`, where other servers of the process may count too.
+    /// Uses `stats`, which other servers in the process may share.
     #[must_use]
     pub fn with_stats(self, stats: Arc<ServerStats>) -> Self {
         Self { stats, ..self }
     }
 
-    /// What the server has seen.
     pub fn stats(&self) -> Arc<ServerStats> {
         Arc::clone(&self.stats)
     }
 
-    /// Serves `service` (tonic `Routes`, bare or in layers) on `listener` until `shutdown`. Then it
-    /// stops listening, lets what is under way end within the drain timeout, and closes the rest.
+    /// Serves `service` (tonic `Routes`, optionally layered) on `listener` until `shutdown`. It then stops listening,
+    /// drains requests in flight for up to the drain timeout, and closes all connections.
     ///
-    /// A request carries [`ConnectionInfo`], and `peer_certs()` and `remote_addr()` work on it.
-    /// Dropping the future closes all connections.
+    /// Requests carry [`ConnectionInfo`] and support `peer_certs()` and `remote_addr()`. Dropping the future closes all
+    /// connections.
     pub async fn serve<S>(
         self,
         listener: TcpListener,
@@ -202,13 +198,13 @@ impl GrpcServer {
         let limits = self.limits;
         let closing = CancellationToken::new();
         let _close_on_drop = closing.clone().drop_guard();
-        // One place: a connection that is ready waits here until tonic takes it, which is at once.
+        // A capacity of one suffices: tonic takes each connection immediately.
         let (ready, incoming) = mpsc::channel(1);
         let is_cross_origin = !self.web_origins.is_empty();
         let for_web = is_cross_origin || self.pages.is_some();
         let service = ServiceBuilder::new()
             .map_request(with_connect_info)
-            // Outside of all that may refuse a call: a page cannot read a refusal without leave.
+            // CORS wraps every layer that can reject a call, because browsers hide responses without its headers.
             .option_layer(is_cross_origin.then(|| web::leave_for(&self.web_origins)))
             .layer_fn(|inner| InTime::new(inner, limits.request_timeout))
             .layer_fn(Paced::new)
@@ -250,12 +246,12 @@ impl GrpcServer {
         };
         tokio::select! {
             served = both => served,
-            () = close_late => unreachable!("it pends for ever"),
+            () = close_late => unreachable!("the future never completes"),
         }
     }
 }
 
-/// The bound on connections, within what the system lets the process have. Some processes have two servers.
+/// The connection limit, capped at a quarter of the file descriptor limit because some processes run two servers.
 fn connections_max(limits: &ServerLimits) -> usize {
     let descriptors = getrlimit(Resource::Nofile).current;
     let quarter = descriptors.map(|it| usize::try_from(it / 4).unwrap_or(usize::MAX));
@@ -276,7 +272,7 @@ fn tonic_server(limits: &ServerLimits) -> Server {
         )
         .trace_fn(|request| tracing::info_span!("rpc", path = logged_path(request)));
     match limits.connection_age_max {
-        // Without a grace tonic closes gracefully at that age; with one it only cuts off, later.
+        // Without a grace period, tonic closes gracefully at this age. With one, it only aborts the connection later.
         Some(age) => server.max_connection_age(age),
         None => server,
     }
@@ -287,7 +283,7 @@ fn logged_path<B>(request: &Request<B>) -> &str {
     Some(request.uri().path()).filter(|path| !path.starts_with("/content/")).unwrap_or("/content")
 }
 
-/// Puts what tonic's own accessors look for beside our own.
+/// Adds the extension that tonic's own connection accessors expect.
 fn with_connect_info(mut request: Request<Body>) -> Request<Body> {
     if let Some(info) = request.extensions().get::<ConnectionInfo>() {
         let tls = info.tls.clone();
@@ -296,7 +292,7 @@ fn with_connect_info(mut request: Request<Body>) -> Request<Body> {
     request
 }
 
-/// A service that gets nothing but gRPC calls. Routes would take any method and any content.
+/// Rejects requests that are not gRPC. tonic's `Routes` would accept any method and content type.
 #[derive(Clone, Debug)]
 struct CallsOnly<S>(S);
 
@@ -324,7 +320,7 @@ where
     }
 }
 
-/// Whether a content type is gRPC's, of whatever encoding and with whatever parameters.
+/// Whether a content type is gRPC, with any encoding and parameters.
 fn is_grpc(kind: &[u8]) -> bool {
     let rest = kind.strip_prefix(b"application/grpc");
     rest.is_some_and(|rest| matches!(rest.first(), None | Some(b'+' | b';')))
@@ -350,7 +346,7 @@ mod tests {
             drop((second, third));
         }
         let _others = (enter("10.0.0.1"), enter("10.0.0.2"), enter("2001:db8:0:1::1"));
-        assert_eq!(addresses.0.lock().len(), 3, "who has none is not remembered");
+        assert_eq!(addresses.0.lock().len(), 3, "addresses without connections are removed");
     }
 
     #[test]

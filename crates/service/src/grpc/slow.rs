@@ -20,18 +20,18 @@ use tonic::body::Body;
 
 /// The largest HTTP/2 frame in either direction. The receiver sees nothing of a frame until it is complete.
 pub(super) const FRAME_BYTES: u32 = 16 << 10;
-/// The most that a server's ping waits behind: four seconds at 256 kbit/s.
+/// The most data that a server's ping can queue behind: four seconds at 256 kbit/s.
 pub(super) const WINDOW_BYTES: u32 = 128 << 10;
-/// Each byte that moves extends the deadline by this much, so less than 4 kB/s is no progress.
+/// Each byte transferred extends the deadline by this much, so less than 4 kB/s is no progress.
 const TIME_PER_BYTE: Duration = Duration::from_micros(250);
-/// Buffers and proxies accept bytes long before they deliver them, but not this long.
+/// The most that sent bytes can extend the deadline. Buffers and proxies accept bytes long before delivering them.
 const BUFFERED_MAX: Duration = Duration::from_secs(60);
-/// Bytes that have arrived explain only a short pause.
+/// The most that received bytes can extend the deadline.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
-/// The limit of one call, whatever else moves on the link.
+/// The hard limit for one call, regardless of progress.
 const CALL_MAX: Duration = Duration::from_secs(15 * 60);
 
-/// Until when the traffic on some connections explains that a call is not answered. Clones are the same one.
+/// A deadline that traffic on a set of connections extends. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Progress(Arc<Mutex<Instant>>);
 
@@ -56,7 +56,7 @@ impl Progress {
             if let Ok(answer) = timeout_at(deadline, &mut call).await {
                 return Some(answer);
             }
-            // A trickle keeps this just ahead of the clock.
+            // A trickle keeps the deadline just ahead of the clock, so require a margin.
             let until = *self.0.lock();
             if until < Instant::now() + Duration::from_secs(1) || start.elapsed() > CALL_MAX {
                 return None;
@@ -161,7 +161,7 @@ mod tests {
 
     use super::*;
 
-    /// The seconds until a call that is never answered times out, while bytes move for some seconds.
+    /// Seconds until a call that never completes times out, if traffic flows for `seconds`.
     async fn times_out_after(bytes_per_second: usize, seconds: u32) -> u64 {
         let (progress, start) = (Progress::default(), Instant::now());
         let call = async {

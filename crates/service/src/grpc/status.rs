@@ -1,5 +1,5 @@
-//! gRPC statuses that programs can act on: a stable reason and facts beside the code, in the form of
-//! `google.rpc.ErrorInfo` and `google.rpc.RetryInfo`. Behaviour follows codes and reasons, never text.
+//! Machine-readable gRPC errors: a stable reason code and metadata in `google.rpc.ErrorInfo`, and retry hints in
+//! `google.rpc.RetryInfo`. Behaviour depends on codes and reasons, never on text.
 
 use std::collections::{BTreeMap, HashMap};
 use std::error::Error;
@@ -12,32 +12,31 @@ use tonic_types::{ErrorDetails, StatusExt};
 
 pub use super::reason::Reason;
 
-/// The `ErrorInfo` domain of every reason of ours.
+/// The `ErrorInfo` domain of Coffer's reason codes.
 pub const DOMAIN: &str = "coffer";
-/// A message longer than this is cut: it travels in a header, and headers are bounded.
+/// Longer messages are truncated to fit in a header.
 const MESSAGE_BYTES_MAX: usize = 1024;
-/// Facts beyond this many bytes in all are left out, for the same reason.
+/// Metadata beyond this total size is dropped to fit in a header.
 const METADATA_BYTES_MAX: usize = 2048;
-/// The header of an answer that tells gRPC's own retries when to come back.
+/// The response header that sets the delay for gRPC's built-in retries.
 const PUSHBACK: &str = "grpc-retry-pushback-ms";
-/// No hint makes anybody wait longer than this.
+/// The cap on retry hints.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// The stable code of a failure and the facts that go with it.
+/// The reason code of a failure, with its metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ErrorInfo {
-    /// UPPER_SNAKE, stable for ever.
+    /// In UPPER_SNAKE case. Never changes between releases.
     pub code: String,
-    /// Facts by name.
     pub metadata: BTreeMap<String, String>,
 }
 
-/// A status with a stable reason (UPPER_SNAKE) and facts.
+/// A status with a stable reason code (UPPER_SNAKE) and metadata.
 pub fn status(code: Code, reason: Reason, message: &str, metadata: &[(&str, String)]) -> Status {
     build(code, reason, message, metadata, None)
 }
 
-/// A status with a stable reason and facts, that also says when to try again.
+/// Like [`status`], with a retry hint.
 pub fn status_with_retry(
     code: Code,
     reason: Reason,
@@ -53,7 +52,7 @@ pub fn known_reason(status: &Status) -> Option<Reason> {
     Reason::parse(&reason_of(status)?.code)
 }
 
-/// The reason of a status, if one of us gave it.
+/// The reason of a status, if it is in Coffer's domain.
 pub fn reason_of(status: &Status) -> Option<ErrorInfo> {
     let info = status.get_details_error_info()?;
     if info.domain != DOMAIN {
@@ -68,29 +67,28 @@ pub fn to_refusal(status: &Status) -> Refusal {
     Refusal { code: status.code().into(), reason, facts: facts.into_iter().collect() }
 }
 
-/// The status of a signed refusal.
+/// Converts a signed rejection back to a status.
 pub fn of_refusal(refusal: Refusal, text: &str) -> Status {
     let facts: HashMap<_, _> = refusal.facts.into_iter().collect();
     let details = ErrorDetails::with_error_info(refusal.reason, DOMAIN, facts);
     Status::with_error_details(refusal.code.into(), cut(text, MESSAGE_BYTES_MAX), details)
 }
 
-/// How long the answering side asks to wait, within bounds.
+/// The server's retry hint, capped.
 pub fn retry_delay(status: &Status) -> Option<Duration> {
     let delay = status.get_details_retry_info()?.retry_delay?;
     Some(delay.min(RETRY_DELAY_MAX))
 }
 
-/// Whether the same call may succeed later. It does not say that repeating it is harmless: the call
-/// may have been carried out and only its answer lost.
+/// Whether the same call may succeed later. This does not mean that a retry is safe: the call may have taken effect and
+/// only its response been lost.
 ///
-/// - `Unavailable`: nobody there, or not ready.
-/// - `Aborted`: lost a race that can be run again.
-/// - `ResourceExhausted`: only with a hint; without one it is a limit that time does not lift.
-/// - `Cancelled` and `DeadlineExceeded`: a time limit. tonic reports its own time limits, on either
-///   side, as `Cancelled`; a caller that cancels by itself does not get to see a status.
-/// - `Unknown` and `Internal`: only when they were made on this side of the wire, from a connection
-///   that broke; what the other side says with these codes is final.
+/// - `Unavailable`: the server is unreachable or not ready.
+/// - `Aborted`: the call lost a race.
+/// - `ResourceExhausted`: only with a retry hint; without one, the limit is permanent.
+/// - `Cancelled` and `DeadlineExceeded`: a timeout. tonic reports its own timeouts on either side as `Cancelled`, and a
+///   caller that cancels sees no status.
+/// - `Unknown` and `Internal`: only from a local transport failure; from the server they are final.
 pub fn is_retryable(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable | Code::Aborted | Code::DeadlineExceeded | Code::Cancelled => true,
@@ -109,12 +107,12 @@ pub fn is_retryable(status: &Status) -> bool {
     }
 }
 
-/// A status read from the wire has no source; one made from a failed transport has.
+/// Only a status created from a local transport error has a source.
 fn is_local(status: &Status) -> bool {
     status.source().is_some()
 }
 
-/// Why a call failed: what the innermost error says. Those around it only say that something did.
+/// The root cause of a failed call. The outer errors carry no detail.
 pub fn cause_of(failure: &Status) -> String {
     let mut innermost: Option<&(dyn Error + 'static)> = failure.source();
     while let Some(next) = innermost.and_then(Error::source) {
@@ -123,9 +121,8 @@ pub fn cause_of(failure: &Status) -> String {
     innermost.map_or_else(|| failure.message().to_owned(), ToString::to_string)
 }
 
-/// The failure of a call this process made on behalf of a caller of its own, as that caller is told.
-/// What broke on the way is `Unavailable`, for the caller cannot tell it from a final word of this
-/// process; what the other side answered stays, without its headers.
+/// Converts the failure of a downstream call into a status for this server's caller. Transport failures become
+/// `Unavailable`, which the caller would otherwise take as final. Other statuses pass through without their headers.
 pub fn relayed(failure: &Status) -> Status {
     let broken = match failure.code() {
         Code::Cancelled => true,
@@ -165,8 +162,8 @@ fn build(
     status
 }
 
-/// What gRPC's own retries go by: after how many milliseconds to try again, or -1 for never. They know codes alone, and
-/// would repeat what is refused for good under a code that also stands for a passing overload.
+/// The pushback for gRPC's built-in retries: a delay in milliseconds, or -1 for never. They see only codes, and would
+/// otherwise retry a permanent `ResourceExhausted`.
 fn pushback(code: Code, retry_after: Option<Duration>) -> Option<AsciiMetadataValue> {
     match (code, retry_after) {
         (_, Some(after)) => {
@@ -208,7 +205,6 @@ mod tests {
         assert_eq!(retry_delay(&got), Some(Duration::from_millis(250)));
     }
 
-    /// Goal: programs that leave retries to gRPC wait as long as they should, and give up where waiting is of no use.
     #[test]
     fn grpc_s_own_retries_are_told_when_to_come_back() {
         let full = status(Code::ResourceExhausted, Reason::QuotaExceeded, "full", &[]);

@@ -1,5 +1,5 @@
-//! Watching calls from outside of whoever handles them: each is counted, timed, and written into the audit log, and is a span
-//! where spans are exported. A call that is given up, by its client or because its deadline has passed, counts as well.
+//! The observability layer: counts, times, audits and optionally traces every call, including calls that are cancelled
+//! or exceed their deadline.
 
 mod answer;
 
@@ -32,15 +32,15 @@ use crate::observe::metrics::{InFlight, Method, Metrics, code_name};
 use crate::observe::telemetry::Traces;
 use crate::observe::trace::CallSpan;
 
-/// The action of a call of a method that the process does not serve: what it asks for may be anything.
+/// The audit action of a call to an unknown method.
 const OTHER: &str = "other";
-/// Why a change in a call was refused, where another process has decided that.
+/// The reason recorded when another server denied an op of the call.
 const DENIED: &str = "DENIED";
 
 /// Names the method that an `Ask` call wraps. Its handler must check that with [`wraps`].
 const METHOD_HEADER: &str = "coffer-method";
 
-/// Has an `Ask` call counted, traced and logged as the method that it wraps.
+/// Attributes an `Ask` call to the method that it wraps, in metrics, traces and the audit log.
 pub fn name_wrapped<T>(request: &mut tonic::Request<T>, method: &'static str) {
     request.metadata_mut().insert(METHOD_HEADER, AsciiMetadataValue::from_static(method));
 }
@@ -50,29 +50,28 @@ pub fn wraps<T>(request: &tonic::Request<T>, method: &str) -> bool {
     request.metadata().get(METHOD_HEADER).is_none_or(|named| named == method)
 }
 
-/// What is watched, and how. [`WatchOptions::new`] is where to begin.
+/// Settings of the observability layer. Start from [`WatchOptions::new`].
 pub struct WatchOptions<'a> {
-    /// What the process does.
+    /// The server's role.
     pub role: &'static str,
-    /// What it serves: paths, each with its kind as in [`Method::kind`].
+    /// The served method paths, each with its [`Method::kind`].
     pub methods: Vec<(String, &'static str)>,
-    /// The reasons that have a counter of their own.
+    /// The reason codes that have their own counter.
     pub reasons: &'static [&'static str],
-    /// The file of the audit log, if there is one.
+    /// The local audit log file, if any.
     pub audit_log: Option<&'a Path>,
-    /// Calls by which processes keep each other up to date, many times a second, for nobody in particular. Where they go
-    /// well they are left out of the audit log, and they are left out of traces.
+    /// Frequent internal calls, such as heartbeats. They are never traced, and are audited only if they fail.
     pub quiet: &'static [&'static str],
-    /// Proxies whose word is taken for where a request came from.
+    /// Proxies whose `x-forwarded-for` is trusted.
     pub proxies: Vec<Network>,
-    /// What counts for the cluster's log.
+    /// Which events are sent to the cluster's audit log.
     pub collect: Collect,
-    /// Adds what the role knows of objects.
+    /// Enriches events with the role's knowledge of their objects.
     pub complete: Option<Complete>,
 }
 
 impl WatchOptions<'_> {
-    /// A process that serves nothing and belongs to nobody.
+    /// Defaults: no methods, and no events for the cluster's log.
     pub const fn new(role: &'static str) -> Self {
         Self {
             role,
@@ -87,7 +86,7 @@ impl WatchOptions<'_> {
     }
 }
 
-/// What a process remembers of every call.
+/// A server's metrics, audit log and tracer, usable as a tower layer.
 #[derive(Clone, Debug)]
 pub struct Watch {
     role: &'static str,
@@ -100,23 +99,21 @@ pub struct Watch {
     proxies: Arc<[Network]>,
 }
 
-/// Why nothing can be watched.
+/// Why the observability layer failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum WatchError {
     #[error("conflicting metric definitions")]
     Metrics(#[from] prometheus::Error),
     #[error("cannot open the audit log {}", path.display())]
     AuditLog {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
 }
 
 impl Watch {
-    /// Watches the calls of a process. Without a collector, named when telemetry was started, there are no spans.
+    /// Starts the layer. Spans are created only if telemetry was started with a collector.
     pub fn start(options: WatchOptions<'_>) -> Result<Self, WatchError> {
         let WatchOptions { role, methods, audit_log, quiet, collect, .. } = options;
         let methods = methods.into_iter().map(|(path, kind)| Method { path, kind });
@@ -162,7 +159,7 @@ impl Watch {
         Ok(Self { role, metrics, audit, outbox, operations, traces, quiet, proxies })
     }
 
-    /// Has these actions counted from the start, at zero: what is rare would be missed otherwise when it first happens.
+    /// Initialises the counters of these actions to zero, so that rate queries see their first occurrence.
     #[must_use]
     pub fn with_actions(self, actions: impl IntoIterator<Item = &'static str>) -> Self {
         for action in actions {
@@ -173,17 +170,16 @@ impl Watch {
         self
     }
 
-    /// What is counted.
     pub fn metrics(&self) -> Arc<Metrics> {
         Arc::clone(&self.metrics)
     }
 
-    /// The audit log, for what happens outside of calls.
+    /// The audit log, for events outside calls.
     pub fn audit(&self) -> AuditLog {
         self.audit.clone()
     }
 
-    /// What waits to be sent to where the cluster keeps its log.
+    /// The queue of events for the cluster's audit log.
     pub fn outbox(&self) -> Outbox {
         self.outbox.clone()
     }
@@ -241,16 +237,16 @@ impl Watch {
     }
 }
 
-/// A call that is being handled, or whose answer is still on its way.
+/// A call that is being handled, or whose response is still streaming.
 pub(crate) struct Call {
     watch: Watch,
     began: Instant,
-    /// How long it took until the answer began.
+    /// The time until the response started.
     answered: Option<Duration>,
-    /// How long the client waits.
+    /// The client's timeout.
     limit: Option<Duration>,
     answers_in_parts: bool,
-    /// What is known of it from outside; taken when it ends.
+    /// The call's audit event, taken when it ends.
     event: Option<Event>,
     note: Note,
     span: Option<CallSpan>,
@@ -258,16 +254,16 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// The answer has begun; gives the call back if it goes on with the answer.
+    /// Records the start of the response. Returns the call if it continues with a streamed body.
     fn answered(mut self, answer: Option<&Response<Body>>) -> Option<Self> {
         self.answered = Some(self.began.elapsed());
         let status = answer.and_then(|answer| Status::from_header_map(answer.headers()));
         match (status.or_else(|| self.note.take_refusal()), answer) {
             (Some(status), _) => self.end(status.code(), Some(&status)),
-            // Without a status in its head an answer goes well so far.
+            // No status in the headers means success so far.
             (None, Some(_)) if self.answers_in_parts => return Some(self),
             (None, Some(_)) => self.end(Code::Ok, None),
-            // Without an answer the service broke.
+            // The service failed without a response.
             (None, None) => self.end(Code::Internal, None),
         }
         None
@@ -323,7 +319,7 @@ impl Call {
         }
         for Act { action, decision, reason, objects } in noted.acts {
             let mut event = Event { action: action.into(), objects, ..event.clone() };
-            // What was refused as a whole was refused in all its parts.
+            // If the call failed, its status applies to every action.
             if code == Code::Ok {
                 event.decision = decision;
                 event.reason = reason.map(str::to_owned);
@@ -337,7 +333,7 @@ impl Call {
 }
 
 impl Drop for Call {
-    /// Whoever was waiting has gone, or has waited for as long as they said.
+    /// Records an unfinished call as cancelled or timed out.
     fn drop(&mut self) {
         let is_late =
             self.limit.is_some_and(|limit| self.began.elapsed() + deadline::LEAD >= limit);
@@ -361,7 +357,7 @@ impl<S> Layer<S> for Watch {
     }
 }
 
-/// A service that is watched.
+/// A service wrapped in the observability layer.
 #[derive(Clone, Debug)]
 pub struct Watched<S> {
     inner: S,

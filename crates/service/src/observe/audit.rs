@@ -1,9 +1,9 @@
-//! The audit log: who did what, from where, with which program, allowed or not and why. Ids only: no name of a file, no
-//! content, no key.
+//! The audit log: who did what, from where, with which client, and with what outcome. Events contain IDs, never file
+//! names, content or keys.
 //!
-//! A call makes an [`Event`] for each kind of thing that it did, or was to do. Each process writes its own into a file, if it
-//! was told to, and hands those that count for the cluster's log to an [`Outbox`] ([`AuditLog`]). A call never waits for
-//! that: events go through a bounded queue to a thread, and one that finds the queue full is lost, and counted.
+//! A call produces one [`Event`] per kind of action. [`AuditLog`] writes events to an optional local file, and passes
+//! those for the cluster's log to an [`Outbox`]. Calls never wait for it: events go through a bounded queue to a
+//! thread, and are dropped and counted if the queue is full.
 
 mod file;
 mod fold;
@@ -20,20 +20,20 @@ use serde::{Serialize, Serializer};
 pub use self::log::{AuditLog, Collect, Complete};
 pub use self::outbox::{Batch, Outbox, Series};
 
-/// What became of something.
+/// The outcome of an audited action.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Decision {
-    /// It was done.
+    /// The action was carried out.
     Allowed,
-    /// Whoever called may not do this, or did not prove who they are.
+    /// The caller was unauthenticated or unauthorised.
     Denied,
-    /// It was not done for another reason.
+    /// The action failed for another reason.
     Failed,
 }
 
 impl Decision {
-    /// All of them, by the names that they have in the log.
+    /// The names of the variants in the log.
     pub const NAMES: [&str; 3] = ["allowed", "denied", "failed"];
 
     pub(crate) const fn name(self) -> &'static str {
@@ -45,59 +45,55 @@ impl Decision {
     }
 }
 
-/// One line of the log. Fields that have nothing to say are left out.
+/// One line of the audit log. Empty fields are omitted.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
     /// When it was decided, in milliseconds since the Unix epoch, by this machine's clock.
     pub time_ms: u64,
-    /// What kind of process writes.
+    /// The role of the server that logs the event.
     pub role: &'static str,
     /// The method that was called.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_text")]
     pub method: Option<Arc<str>>,
-    /// Where the call came from first: an address, with its port where it came from there directly.
+    /// The original caller's address, with its port if the connection was direct.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
-    /// The process that called, where it showed a certificate.
+    /// The calling server, if it presented a certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub process: Option<String>,
-    /// Who it is for.
     #[serde(flatten)]
     pub subject: Subject,
-    /// What became of it.
     pub decision: Decision,
     /// The gRPC code of the call.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub code: Option<&'static str>,
-    /// Why not.
+    /// The reason code of a failure.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
-    /// How long the call took until its answer began.
+    /// Microseconds until the response started.
     pub micros: u64,
-    /// The trace that the call belongs to: the same for all that one command did.
+    /// The trace ID, which all calls of one command share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trace_id: Option<String>,
-    /// What the program says of itself.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_text")]
     pub user_agent: Option<Arc<str>>,
-    /// What was done, or was to be done.
+    /// The attempted action.
     #[serde(serialize_with = "text")]
     pub action: Arc<str>,
-    /// To which objects.
     #[serde(flatten)]
     pub objects: Objects,
-    /// For how many equal events this one stands, if for more than itself.
+    /// The number of identical events that this line represents, if more than one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
-    /// Another process decides, and has a line of its own.
+    /// Another server makes the decision and logs its own event.
     #[serde(skip_serializing_if = "is_default")]
     pub part: bool,
-    /// Processes call each other so all the time: of interest elsewhere only where the caller had no right to it.
+    /// A routine internal call. Sent to the cluster's log only if it was denied.
     #[serde(skip)]
     pub is_routine: bool,
 }
 
-/// Who a call is for, as far as whoever handles it knows.
+/// The user and session of a call, as far as the handler knows them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct Subject {
     /// The session, by its certificate's hash.
@@ -109,34 +105,33 @@ pub struct Subject {
     /// The user whose account a login attempt or a revoked session is for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub account: Option<String>,
-    /// What the call is about, where that is no object with an id: a user's name, or how many of what.
+    /// The target of the call if it has no ID, such as a user name or a count.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub object: Option<String>,
-    /// What else an administrator may look for.
+    /// Further detail for administrators.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }
 
-/// Objects that the same became of.
+/// Objects that share one action and outcome.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct Objects {
-    /// The tree that they belong to.
+    /// The home that contains them.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "optional_id")]
     pub home: Option<[u8; 16]>,
-    /// The object that they are in, where the call names it.
+    /// The containing object, if the call names it.
     #[serde(
         rename = "in",
         skip_serializing_if = "Option::is_none",
         serialize_with = "optional_id"
     )]
     pub within: Option<[u8; 16]>,
-    /// Their ids.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
     pub ids: Vec<[u8; 16]>,
-    /// What they are.
+    /// The kind of the objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub what: Option<&'static str>,
-    /// For whom they are from then on.
+    /// The users and groups with access after the action.
     #[serde(skip_serializing_if = "Vec::is_empty", serialize_with = "ids")]
     pub people: Vec<[u8; 16]>,
     /// Access that was added or changed.
@@ -174,16 +169,13 @@ pub struct Grant {
     pub until_ms: Option<u64>,
 }
 
-/// One kind of thing that a call did, or was to do.
+/// One kind of action that a call attempted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Act {
-    /// What.
     pub action: &'static str,
-    /// What became of it.
     pub decision: Decision,
-    /// Why not.
+    /// The reason code of a failure.
     pub reason: Option<&'static str>,
-    /// To which objects.
     pub objects: Objects,
 }
 
@@ -191,7 +183,7 @@ fn text<S: Serializer>(text: &Arc<str>, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(text)
 }
 
-// These are what serde calls them with.
+// serde requires these signatures.
 #[allow(clippy::ref_option)]
 fn optional_text<S: Serializer>(text: &Option<Arc<str>>, to: S) -> Result<S::Ok, S::Error> {
     to.serialize_str(text.as_deref().unwrap_or_default())
@@ -210,7 +202,7 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What only the one who handles a call knows of it. It is among the request's extensions.
+/// Audit details that only a call's handler knows. Stored in the request's extensions.
 #[derive(Clone, Debug, Default)]
 pub struct Note(Arc<Mutex<Noted>>);
 
@@ -218,17 +210,17 @@ pub struct Note(Arc<Mutex<Noted>>);
 pub(crate) struct Noted {
     pub(crate) subject: Subject,
     pub(crate) acts: Vec<Act>,
-    /// Something in the call was not allowed, although the call itself was answered.
+    /// The call succeeded, but some of its ops were denied.
     pub(crate) is_denied: bool,
-    /// Another process has decided, and written it down.
+    /// Another server made the decision and logged it.
     pub(crate) is_decided_elsewhere: bool,
-    /// The call succeeded, but its response carries this refusal.
+    /// The call succeeded, but its response carries this rejection.
     pub(crate) refusal: Option<tonic::Status>,
     /// The call belongs in the log only if it fails.
     pub(crate) is_routine: bool,
     /// The handler's work continues even if the caller leaves.
     is_held: bool,
-    /// The event of a call whose caller has left meanwhile, and where to write it.
+    /// The pending event of a call that was cancelled during a hold, and its log.
     abandoned: Option<(Event, AuditLog)>,
 }
 
@@ -242,17 +234,17 @@ impl Note {
         add(&mut self.0.lock());
     }
 
-    /// Adds what is known of who the call is for.
+    /// Updates the call's subject.
     pub fn add(&self, add: impl FnOnce(&mut Subject)) {
         self.with(|noted| add(&mut noted.subject));
     }
 
-    /// Says what was done, each kind by itself. What was said last counts.
+    /// Sets the call's actions, replacing any set earlier.
     pub fn acts(&self, acts: Vec<Act>) {
         self.with(|noted| noted.acts = acts);
     }
 
-    /// Another process has decided about the call, and has a line of its own.
+    /// Records that another server decided the call and logs its own event.
     pub fn decided_elsewhere(&self) {
         self.with(|noted| noted.is_decided_elsewhere = true);
     }
@@ -302,20 +294,20 @@ impl Note {
     }
 }
 
-/// What a request's handler adds to, for one that hands the request on before it knows.
+/// The request's note, for handlers that give up the request before they know the outcome.
 pub fn note_of<T>(request: &tonic::Request<T>) -> Note {
     request.extensions().get::<Note>().cloned().unwrap_or_default()
 }
 
-/// Adds to what the audit log will say of a request.
+/// Updates the subject of a request's audit event.
 pub fn note<T>(request: &tonic::Request<T>, add: impl FnOnce(&mut Subject)) {
     if let Some(note) = request.extensions().get::<Note>() {
         note.add(add);
     }
 }
 
-/// Says that another process decided about a call which was passed on to it, and that some of the changes in it were not
-/// allowed, if so; gives whether that is so. The call itself goes well, with an outcome for each.
+/// Records that another server decided a forwarded submission, and whether it denied any op. Returns true if so. The
+/// call itself succeeds, with one outcome per op.
 pub fn note_outcomes(note: &Note, outcomes: &[u8]) -> bool {
     let outcomes: Result<Vec<Result<Outcome, Rejection>>, _> = decode("outcomes", outcomes);
     let is_denial = |outcome: &Result<Outcome, Rejection>| {

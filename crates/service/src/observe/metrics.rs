@@ -1,8 +1,7 @@
-//! What a process counts, for Prometheus. Names and labels of gRPC metrics are those that gRPC servers in other languages
-//! use, so that dashboards fit.
+//! Prometheus metrics. The gRPC metrics use the conventional names and labels, so that standard dashboards work.
 //!
-//! Labels are bounded: a method or a reason that was not named at the start is counted as `other`. Counters are there
-//! from the start, at zero, so that what comes first is growth like what comes later.
+//! Label cardinality is bounded: methods and reasons not declared at startup count as `other`. Counters start at zero,
+//! so that rate queries see their first increment.
 
 mod shown;
 
@@ -20,41 +19,39 @@ use tonic::Code;
 pub use self::shown::Sample;
 use self::shown::{Limits, Shown};
 
-/// The label of what has no label of its own.
+/// The label value for undeclared methods and reasons.
 const OTHER: &str = "other";
-/// Upper bounds of the buckets of handling times, in seconds.
+/// Upper bounds of the latency buckets, in seconds.
 const SECONDS: [f64; 12] =
     [0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 20.0];
 
 /// A method that a process serves.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Method {
-    /// As it stands in a call: `/package.Service/Method`.
+    /// The request path: `/package.Service/Method`.
     pub path: String,
     /// `unary`, `client_stream`, `server_stream` or `bidi_stream`.
     pub kind: &'static str,
 }
 
 impl Method {
-    /// One with a single message either way.
     pub fn unary(path: &str) -> Self {
         Self { path: path.to_owned(), kind: "unary" }
     }
 }
 
-/// A method with what is counted of it.
+/// The metrics of one method.
 #[derive(Debug)]
 pub(crate) struct Known {
-    /// Its path.
     pub(crate) path: Arc<str>,
-    /// Its name in snake case, which the audit log calls what is done by it.
+    /// The method name in snake case, used as the audit action.
     pub(crate) action: Arc<str>,
-    /// Whether the answer is a stream, which has succeeded only once it has ended.
+    /// Whether the response is a stream, whose status is known only at its end.
     pub(crate) answers_in_parts: bool,
     labels: [String; 3],
     started: IntCounter,
     succeeded: IntCounter,
-    /// Of most methods nothing is ever timed, and a histogram is many numbers.
+    /// Created lazily: histograms are large, and most methods are never called.
     seconds: OnceLock<Histogram>,
 }
 
@@ -74,7 +71,7 @@ pub struct Metrics {
 }
 
 impl Metrics {
-    /// The metrics of a process that does `role`, serves these methods and refuses for these reasons.
+    /// Creates the metrics for a role with these methods and reason codes.
     pub fn new(
         role: &str,
         methods: impl IntoIterator<Item = Method>,
@@ -161,21 +158,21 @@ impl Metrics {
         }))
     }
 
-    /// A number of a role's own that goes up and down. One name is one gauge.
+    /// Registers a gauge. The name must be unique.
     pub fn gauge(&self, name: &str, help: &str) -> Result<IntGauge, prometheus::Error> {
         let gauge = IntGauge::new(name, help)?;
         self.registry.register(Box::new(gauge.clone()))?;
         Ok(gauge)
     }
 
-    /// A number of a role's own that only goes up; it begins at zero. One name is one counter.
+    /// Registers a counter. The name must be unique.
     pub fn counter(&self, name: &str, help: &str) -> Result<IntCounter, prometheus::Error> {
         let counter = IntCounter::new(name, help)?;
         self.registry.register(Box::new(counter.clone()))?;
         Ok(counter)
     }
 
-    /// Counters of one name for each of a few values of a label; they begin at zero.
+    /// Registers a counter for each value of one label.
     pub fn counters<const N: usize>(
         &self,
         name: &str,
@@ -188,7 +185,7 @@ impl Metrics {
         Ok(values.map(|value| counters.with_label_values(&[value])))
     }
 
-    /// Times of something that is done again and again, in seconds.
+    /// Registers a latency histogram, in seconds.
     pub fn seconds(&self, name: &str, help: &str) -> Result<Histogram, prometheus::Error> {
         let seconds =
             Histogram::with_opts(HistogramOpts::new(name, help).buckets(SECONDS.to_vec()))?;
@@ -196,7 +193,7 @@ impl Metrics {
         Ok(seconds)
     }
 
-    /// Gauges of one name that `read` looks up whenever somebody asks. It must not wait for anything.
+    /// Registers gauges that `read` computes at scrape time. It must not block.
     pub fn gauges(
         &self,
         name: &str,
@@ -207,7 +204,7 @@ impl Metrics {
         self.add(Box::new(Shown::gauges(name, help, labels, read)?))
     }
 
-    /// As [`Self::gauges`], of what only goes up and is counted elsewhere.
+    /// Like [`Self::gauges`], for counters that are maintained elsewhere.
     pub fn counted(
         &self,
         name: &str,
@@ -218,7 +215,7 @@ impl Metrics {
         self.add(Box::new(Shown::counters(name, help, labels, read)?))
     }
 
-    /// Shows a bound of this process. `usage` says how much of it is used, and the bound, whenever somebody asks.
+    /// Exports a resource limit. At scrape time, `usage` returns the amount used and the limit.
     pub fn limit(
         &self,
         name: &'static str,
@@ -227,41 +224,41 @@ impl Metrics {
         self.limits.add(name, usage);
     }
 
-    /// Shows a counter that was there before these metrics were.
+    /// Registers an existing counter.
     pub(crate) fn show(&self, counter: &IntCounter) -> Result<(), prometheus::Error> {
         self.add(Box::new(counter.clone()))
     }
 
-    /// Shows whatever a module of this crate gathers.
+    /// Registers a collector.
     pub(crate) fn add(&self, shown: Box<dyn Collector>) -> Result<(), prometheus::Error> {
         self.registry.register(shown)
     }
 
-    /// What is known of the method with this path; none if the process does not serve it.
+    /// The metrics of a method; `None` if the process does not serve it.
     pub(crate) fn known(&self, path: &str) -> Option<&Known> {
         self.methods.get(path)
     }
 
-    /// Everything, in Prometheus' text format.
+    /// Renders all metrics in the Prometheus text format.
     pub fn text(&self) -> Result<String, prometheus::Error> {
         let mut text = Vec::new();
         TextEncoder::new().encode(&self.registry.gather(), &mut text)?;
         String::from_utf8(text).map_err(|error| prometheus::Error::Msg(error.to_string()))
     }
 
-    /// Audit events that were lost.
+    /// The counter of dropped audit events.
     pub fn lost_events(&self) -> &IntCounter {
         &self.lost_events
     }
 
-    /// A call has come.
+    /// Records the start of a call.
     pub(crate) fn begun(&self, path: &str) -> InFlight {
         self.known(path).unwrap_or(&self.other).started.inc();
         self.in_flight.inc();
         InFlight(self.in_flight.clone())
     }
 
-    /// A call has ended.
+    /// Records the end of a call.
     pub(crate) fn handled(&self, path: &str, code: Code, seconds: f64) {
         let method = self.known(path).unwrap_or(&self.other);
         let [kind, service, name] = &method.labels;
@@ -274,14 +271,14 @@ impl Metrics {
         self.handled.with_label_values(&[kind, service, name, code_label(code)]).inc();
     }
 
-    /// Something was refused.
+    /// Counts a rejection by its reason code.
     pub(crate) fn refused(&self, reason: &str) {
         let reason = if self.reasons.contains(reason) { reason } else { OTHER };
         self.refused.with_label_values(&[reason]).inc();
     }
 }
 
-/// A call that is being handled; dropped when it is done, or given up.
+/// Counts a call as in flight until dropped.
 pub(crate) struct InFlight(IntGauge);
 
 impl Drop for InFlight {
@@ -290,7 +287,7 @@ impl Drop for InFlight {
     }
 }
 
-/// `PutChunks` as `put_chunks`.
+/// Converts `PutChunks` to `put_chunks`.
 pub fn snake_case(name: &str) -> String {
     let mut text = String::with_capacity(name.len() + 4);
     for letter in name.chars() {
@@ -302,7 +299,7 @@ pub fn snake_case(name: &str) -> String {
     text
 }
 
-/// The names that gRPC's own page gives its codes.
+/// The canonical gRPC name of a code.
 pub(crate) const fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -325,7 +322,7 @@ pub(crate) const fn code_name(code: Code) -> &'static str {
     }
 }
 
-/// The codes as metrics of gRPC servers spell them, after the library for Go.
+/// The label value of a code, spelled as in grpc-go.
 const fn code_label(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",

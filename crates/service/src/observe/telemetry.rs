@@ -1,8 +1,8 @@
-//! Logs: one line per event, to standard error, as text for people or as JSON for collectors. Where a
-//! collector is named, the lines of our own crates go to it as well, and so do spans ([`crate::observe::trace`]).
+//! Logging: one line per event on standard error, as text or JSON. If an OTLP collector is configured, Coffer's own log
+//! lines and spans ([`crate::observe::trace`]) are exported too.
 //!
-//! Usually a process is one server and has one subscriber ([`init`]). Where several run in one process,
-//! each has its own ([`Part`]), for which its threads stand in.
+//! A process usually has one global subscriber ([`init`]). When several servers share a process, each has its own
+//! ([`Part`]), installed on its threads.
 
 mod export;
 
@@ -23,12 +23,11 @@ pub use export::{Otlp, is_collector};
 
 use export::Export;
 
-/// What a line of the log looks like.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For collectors: one JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -37,36 +36,31 @@ pub enum LogFormat {
 pub enum TelemetryError {
     #[error("invalid log level {level:?}: expected error, warn, info, debug, trace or off")]
     UnknownLevel {
-        /// What was given.
         level: String,
     },
     #[error(
         "invalid log filter {filter:?}: expected a filter such as \"info\" or \"info,h2=warn\""
     )]
     InvalidFilter {
-        /// What was given.
         filter: String,
-        /// What is wrong with it.
         #[source]
         source: tracing_subscriber::filter::ParseError,
     },
     #[error("invalid collector address {endpoint:?}: expected http://host:port")]
     InvalidEndpoint {
-        /// What was given.
         endpoint: String,
     },
     #[error("cannot export traces and logs")]
     Export(#[source] Box<dyn std::error::Error + Send + Sync>),
 }
 
-/// Held by `main` until its end, when it is [stopped](Self::stop) so that nothing queued is lost.
+/// Held by `main`, which must [stop](Self::stop) it before exiting to flush queued telemetry.
 #[derive(Debug)]
 #[must_use = "what is still queued for the collector is lost unless it is stopped"]
 pub struct TelemetryGuard(Option<Export>);
 
 impl TelemetryGuard {
-    /// Sends what is queued for the collector, within a few seconds, and ends exporting. Lines that are
-    /// logged later go to standard error only.
+    /// Flushes queued telemetry within a few seconds and stops exporting. Later lines go only to standard error.
     pub async fn stop(self) {
         if let Some(export) = self.0 {
             export.stop().await;
@@ -76,9 +70,8 @@ impl TelemetryGuard {
 
 static STARTED: Mutex<bool> = Mutex::new(false);
 
-/// Starts logging to standard error, and exporting where a collector is named; that has to be within a
-/// tokio runtime. A second call changes nothing, so that tests may all call it; nor does a call where
-/// somebody else has installed a subscriber.
+/// Starts logging to standard error, and exporting if a collector is given, which requires a tokio runtime. Does
+/// nothing if a subscriber is already installed, so that every test may call it.
 pub fn init(
     format: LogFormat,
     filter: &str,
@@ -96,7 +89,7 @@ pub fn init(
     Ok(TelemetryGuard(export))
 }
 
-/// As [`init`], to a file: for a process whose standard error is a person's terminal.
+/// Like [`init`], but logs to a file. For processes whose standard error is a user's terminal.
 pub fn init_to(log: File, filter: &str) -> Result<(), TelemetryError> {
     let filter = parse(filter)?;
     let mut started = STARTED.lock();
@@ -107,12 +100,12 @@ pub fn init_to(log: File, filter: &str) -> Result<(), TelemetryError> {
     Ok(())
 }
 
-/// The logging of one of several servers in a process. Clones are the same.
+/// The subscriber of one of several servers in a process. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Part(Dispatch);
 
 impl Part {
-    /// As [`init`], for those threads only that [`enter`](Self::enter) it, and to a file.
+    /// Like [`init`], but logs to a file, and only for threads that [`enter`](Self::enter) it.
     pub fn start(
         format: LogFormat,
         filter: &str,
@@ -125,18 +118,18 @@ impl Part {
         Ok((Self(Dispatch::new(subscriber)), TelemetryGuard(export)))
     }
 
-    /// The one the calling thread belongs to.
+    /// The calling thread's subscriber.
     pub(crate) fn present() -> Self {
         Self(dispatcher::get_default(Dispatch::clone))
     }
 
-    /// The calling thread belongs to this server until it ends.
+    /// Installs this subscriber for the rest of the calling thread's life.
     pub fn enter(&self) {
         std::mem::forget(dispatcher::set_default(&self.0));
     }
 }
 
-/// Starts a thread that logs where its parent does.
+/// Spawns a thread that inherits the caller's subscriber.
 pub fn spawn_thread<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
@@ -147,17 +140,17 @@ pub fn spawn_thread<T: Send + 'static>(
         .spawn(move || dispatcher::with_default(&part.0, work))
 }
 
-/// What says every frame and handshake at `debug`, and nobody means by that.
+/// Libraries that log every frame and handshake at `debug`.
 const TALKATIVE: [&str; 5] = ["h2", "hyper", "hyper_util", "rustls", "tower"];
 
-/// It warns of each client that connects to an IP address and sends it as a host name, as Node's do. Nothing is wrong then.
+/// rustls warns about clients that send an IP address as SNI, as Node.js does. That is harmless.
 const HANDSHAKES: &str = "rustls::msgs::handshake=error";
 
-/// The filter with its levels as they are known here. A word that is none would be taken for a module, of which there are no lines:
-/// nothing would be logged at all.
+/// Normalises a filter and rejects unknown levels, which would otherwise be read as module names and silence all
+/// logging.
 fn levels_of(filter: &str) -> Result<String, TelemetryError> {
     let part = |part: &str| {
-        // Others call it so.
+        // Accept `warning` as an alias.
         let word = part.trim().replace("=warning", "=warn");
         let word = word.as_str();
         let is_of_a_module = word.contains(['=', '[', ':', '_']) || TALKATIVE.contains(&word);
@@ -171,7 +164,7 @@ fn levels_of(filter: &str) -> Result<String, TelemetryError> {
     Ok(filter.split(',').map(part).collect::<Result<Vec<_>, _>>()?.join(","))
 }
 
-/// Where a filter names a level only, it is meant of what Coffer does, and not of every frame and client on the wire.
+/// Parses a filter. A bare level also suppresses noise from the network libraries.
 fn parse(filter: &str) -> Result<EnvFilter, TelemetryError> {
     let named = |source| TelemetryError::InvalidFilter { filter: filter.to_owned(), source };
     let filter = &levels_of(filter)?;
@@ -195,7 +188,7 @@ fn subscriber<W>(
 where
     W: for<'w> MakeWriter<'w> + Send + Sync + 'static,
 {
-    // Colours are for a person's eyes only.
+    // Use colours only on a terminal.
     let lines = fmt::layer().with_writer(writer).with_ansi(colours);
     let lines = match format {
         LogFormat::Text => lines.boxed(),

@@ -1,9 +1,8 @@
-//! Traces: all that one command leads to, in whatever processes, has one id. It stands in the audit log, whether anything is
-//! exported or not.
+//! Distributed tracing. All calls that one command causes share a trace ID, which the audit log records even if nothing
+//! is exported.
 //!
-//! Where spans are exported there is one for each call that is handled, below the one the caller sent along, above those of
-//! the calls that are made while it is handled. A span says which method, of which role, with which code and for how long.
-//! It has nothing of what the call was about, nor of who made it: that is for the audit log.
+//! With export enabled, each handled call has a span, a child of the caller's. A span records the method, role, status
+//! code and duration. The caller's identity and the call's content appear only in the audit log.
 
 use std::sync::OnceLock;
 
@@ -20,26 +19,26 @@ use tonic::body::Body;
 
 use crate::observe::telemetry::Traces;
 
-/// The one header of W3C trace context that is read and sent. `tracestate` may hold anything, so it is
-/// neither exported nor passed on.
+/// The only W3C trace context header in use. `tracestate` can hold arbitrary data, so it is neither exported nor
+/// propagated.
 const TRACEPARENT: &str = "traceparent";
-/// Service and method of a call that nobody knows: what it asks for may be anything.
+/// The service and method label of an unknown call, whose path is untrusted.
 const OTHER: &str = "other";
 
-/// The span that all calls of this process belong to which are made while no other is handled.
+/// The parent span of outgoing calls that are not made while handling a call.
 static COMMAND: OnceLock<SpanContext> = OnceLock::new();
 
-/// The one command that this process runs for a person.
+/// The span of the CLI command that this process runs.
 #[derive(Debug)]
 pub struct CommandSpan {
     context: SpanContext,
-    /// Where it is exported.
+    /// Present if spans are exported.
     exported: Option<Context>,
 }
 
 impl CommandSpan {
-    /// Begins it: calls that are made from now on belong to it. `parent`, in the form of `traceparent`, says what it is a
-    /// part of itself. A process begins one at most.
+    /// Starts the span, which becomes the parent of later calls. `parent` is an optional `traceparent` value. Call it
+    /// at most once per process.
     pub fn begin(name: String, parent: Option<&str>) -> Self {
         let parent = parent.and_then(|parent| HeaderValue::from_str(parent).ok());
         let headers = parent
@@ -54,17 +53,16 @@ impl CommandSpan {
             None if parent.has_active_span() => parent.span().span_context().clone(),
             None => remote(new_id()),
         };
-        // Where there is one already, that one stays.
+        // The first command span wins.
         let _ = COMMAND.set(context.clone());
         Self { context, exported }
     }
 
-    /// The id of its trace, by which it is found in logs.
+    /// The trace ID, for searching logs.
     pub fn trace_id(&self) -> String {
         self.context.trace_id().to_string()
     }
 
-    /// Ends it.
     pub fn end(self, is_failure: bool) {
         if let Some(exported) = self.exported {
             if is_failure {
@@ -75,18 +73,18 @@ impl CommandSpan {
     }
 }
 
-/// A new trace.
+/// A random trace ID.
 pub(crate) fn new_id() -> TraceId {
     let mut bytes = [0; 16];
-    // Without randomness the id is none, and the lines are told apart by time only.
+    // Without randomness the ID is all zeros, and events can only be correlated by time.
     let _ = getrandom::fill(&mut bytes);
     TraceId::from_bytes(bytes)
 }
 
-/// A span of this trace in another process, of which nothing else is known.
+/// A synthetic remote span context for `trace`.
 fn remote(trace: TraceId) -> SpanContext {
     let half = trace.to_bytes().first_chunk().copied().unwrap_or_default();
-    // Who gets it exports what belongs to it only if it is sampled.
+    // Mark it as sampled, or receivers would not export their spans.
     let (span, flags) = (SpanId::from_bytes(half), TraceFlags::SAMPLED);
     SpanContext::new(trace, span, flags, true, TraceState::default())
 }
@@ -95,20 +93,20 @@ fn parent_of(headers: &HeaderMap) -> Context {
     TraceContextPropagator::new().extract_with_context(&Context::new(), &Parent(headers))
 }
 
-/// The trace that a caller names.
+/// The trace ID in a request's `traceparent` header.
 pub(crate) fn named(headers: &HeaderMap) -> Option<TraceId> {
     headers.get(TRACEPARENT)?;
     let parent = parent_of(headers);
     parent.has_active_span().then(|| parent.span().span_context().trace_id())
 }
 
-/// The span of a call that is being handled. It ends with [`Self::end`], or without a code when it is
-/// dropped: then the caller has gone away.
+/// The span of a call being handled. It ends with [`Self::end`], or without a status code on drop if the caller has
+/// gone.
 #[derive(Clone, Debug)]
 pub(crate) struct CallSpan(Context);
 
 impl CallSpan {
-    /// Begins the span of `request`. Its path is named only if the method is known.
+    /// Starts the span of `request`. The path is recorded only for known methods.
     pub(crate) fn begin(
         traces: &Traces,
         role: &'static str,
@@ -132,22 +130,21 @@ impl CallSpan {
         Self(parent.with_span(span))
     }
 
-    /// The trace it belongs to.
     pub(crate) fn trace_id(&self) -> TraceId {
         self.0.span().span_context().trace_id()
     }
 
-    /// What has to be in force while the call is handled.
+    /// The context to attach while the call is handled.
     pub(crate) fn context(&self) -> Context {
         self.0.clone()
     }
 
-    /// The answer has begun.
+    /// Ends the span with the call's status code.
     pub(crate) fn end(&self, code: Code) {
         let span = self.0.span();
         span.set_attribute(KeyValue::new("rpc.grpc.status_code", i64::from(i32::from(code))));
         if is_fault(code) {
-            // A text could name what the call was about.
+            // No message: it could reveal the call's content.
             span.set_status(Status::error(""));
         }
         span.end();
@@ -167,8 +164,8 @@ const fn is_fault(code: Code) -> bool {
     )
 }
 
-/// Names to whoever is called the span in force; or else the trace of the call that is being handled; or else the command
-/// that this process runs.
+/// Injects `traceparent` from the active span, else from the trace of the call being handled, else from the command
+/// span.
 pub(crate) fn pass_on(headers: &mut HeaderMap, handled: Option<TraceId>) {
     let context = Context::current();
     let context = match (context.has_active_span(), handled) {
@@ -182,7 +179,7 @@ pub(crate) fn pass_on(headers: &mut HeaderMap, handled: Option<TraceId>) {
     TraceContextPropagator::new().inject_context(&context, &mut Child(headers));
 }
 
-/// What a propagator may see of a request.
+/// Exposes only `traceparent` to the propagator.
 struct Parent<'a>(&'a HeaderMap);
 
 impl Extractor for Parent<'_> {
@@ -196,7 +193,7 @@ impl Extractor for Parent<'_> {
     }
 }
 
-/// What a propagator may put on a request.
+/// Lets the propagator set only `traceparent`.
 struct Child<'a>(&'a mut HeaderMap);
 
 impl Injector for Child<'_> {

@@ -1,4 +1,4 @@
-//! Work that gives way to callers: it has threads of its own, which the system runs when nobody else wants to.
+//! A low-priority runtime for background work, so that it yields the CPU to client requests.
 
 use std::io;
 
@@ -7,20 +7,19 @@ use tokio::runtime::{Builder, Handle, Runtime};
 
 use crate::observe::telemetry::Part;
 
-/// How much nicer these threads are than the process: each gets about a tenth of what one of its other threads does
-/// where both want a processor.
+/// The niceness increment. Under contention, each thread gets about a tenth of a normal thread's CPU time.
 const NICER_BY: i32 = 10;
-/// Threads for what waits for the disk.
+/// The size of the blocking pool, for disk I/O.
 const BLOCKING_THREADS_MAX: usize = 16;
 
-/// Threads for work that nobody waits for. What is spawned from within, such as a connection, runs on them too.
+/// A runtime with low-priority threads. Tasks spawned from it, such as connections, run on it too.
 pub struct Background(Option<Runtime>);
 
 impl Background {
-    /// Starts the threads. They log where the calling thread does.
+    /// Starts the runtime. Its threads inherit the caller's log subscriber.
     pub fn start(name: &str) -> io::Result<Self> {
         let part = Part::present();
-        // A thread inherits from the one that starts it, which may be one of these.
+        // Compute the value once: a thread inherits niceness from its parent, which may be one of these threads.
         let nice = getpriority_process(None).unwrap_or(0).saturating_add(NICER_BY);
         let runtime = Builder::new_multi_thread()
             .thread_name(name)
@@ -28,23 +27,22 @@ impl Background {
             .enable_all()
             .on_thread_start(move || {
                 part.enter();
-                // On Linux this is about the calling thread alone (sched(7)). Without it the work is only less polite.
+                // On Linux this affects only the calling thread (sched(7)). Failure is harmless.
                 if let Err(error) = setpriority_process(None, nice) {
-                    tracing::debug!(%error, "a thread for work in the background is as eager as others");
+                    tracing::debug!(%error, "cannot lower the priority of a background thread");
                 }
             })
             .build()?;
         Ok(Self(Some(runtime)))
     }
 
-    /// Where to spawn.
     pub fn handle(&self) -> &Handle {
-        self.0.as_ref().expect("it is there until it is dropped").handle()
+        self.0.as_ref().expect("the runtime is only taken on drop").handle()
     }
 }
 
 impl Drop for Background {
-    /// Whoever wants to know that the work is done waits for it before.
+    /// Does not wait for tasks: await them before dropping.
     fn drop(&mut self) {
         if let Some(runtime) = self.0.take() {
             runtime.shutdown_background();
@@ -57,8 +55,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: work in the background gives way, and nothing else does. Method: the niceness of its threads, those
-    /// that may wait among them, is compared with that of the thread that started it.
+    /// Worker and blocking threads have lower priority, and the calling thread is unaffected.
     #[tokio::test]
     async fn its_threads_are_nicer_than_others() {
         let own = getpriority_process(None).unwrap();

@@ -1,5 +1,4 @@
-//! Whether the process is alive, and whether it wants work: by `grpc.health.v1`, and on a plain-text port also by
-//! HTTP, for probes and balancers that know nothing else.
+//! Liveness and readiness: `grpc.health.v1`, and HTTP endpoints on a plaintext port for probes and load balancers.
 
 use std::io;
 use std::net::SocketAddr;
@@ -33,9 +32,9 @@ use crate::grpc::channel::Channel;
 use crate::observe::metrics::Metrics;
 use crate::process::shutdown::Shutdown;
 
-/// The health service's name of "this process wants work"; it is the one asked for when none is named.
+/// The health service name for readiness. It is the default name.
 pub const READY: &str = "";
-/// The health service's name of "this process is alive": serving for as long as it can answer at all.
+/// The health service name for liveness, which is always serving.
 pub const ALIVE: &str = "alive";
 
 /// The health service's own name, for reflection.
@@ -43,23 +42,21 @@ pub const SERVICE: &str = <HealthServer<HealthService> as NamedService>::NAME;
 /// The encoded description of the health service, for reflection.
 pub const DESCRIPTOR: &[u8] = tonic_health::pb::FILE_DESCRIPTOR_SET;
 
-/// Callers of the plain-text health port at a time: probes, not clients.
+/// Maximum concurrent streams per connection on the plaintext port.
 const PLAIN_STREAMS_MAX: u32 = 16;
-/// Connections of the plain-text health port at a time; further ones are closed at once.
+/// Maximum concurrent connections on the plaintext port; further ones are closed immediately.
 pub const PLAIN_CONNECTIONS_MAX: usize = 64;
-/// How old one of them may become, whatever it does: a probe is done in no time, and a scraper that
-/// keeps its connection makes another.
+/// Maximum age of a connection on the plaintext port. Probes finish long before, and scrapers reconnect.
 pub const PLAIN_CONNECTION_AGE_MAX: Duration = Duration::from_secs(30);
 
-/// Whether the process at the other end says that it wants work.
+/// Whether the remote process is ready.
 pub async fn is_ready(channel: Channel) -> Result<bool, tonic::Status> {
     let request = HealthCheckRequest { service: READY.to_owned() };
     let answer = HealthClient::new(channel).check(request).await?;
     Ok(answer.into_inner().status() == Told::Serving)
 }
 
-/// Does `work` while the plain-text health port, if there is one, says that this process is alive and not
-/// ready. The port is free again afterwards.
+/// Runs `work` while the plaintext port, if any, reports live but not ready. Releases the port afterwards.
 pub async fn alive_while<T>(
     address: Option<SocketAddr>,
     work: impl Future<Output = T>,
@@ -86,7 +83,7 @@ fn scrape(metrics: &Metrics) -> Response {
     }
 }
 
-/// Answers what is asked by the name of `part`: 200 where it serves, 503 where it does not.
+/// The HTTP response for the health service name `part`: 200 if serving, otherwise 503.
 async fn told(reporter: HealthReporter, part: &'static str) -> Response {
     let request = tonic::Request::new(HealthCheckRequest { service: part.to_owned() });
     let answer = HealthService::from_health_reporter(reporter).check(request).await;
@@ -96,7 +93,7 @@ async fn told(reporter: HealthReporter, part: &'static str) -> Response {
     }
 }
 
-/// The health of a process. Clones speak of the same process.
+/// The health state of a process. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Health {
     reporter: HealthReporter,
@@ -109,30 +106,30 @@ impl Health {
     /// A process that is alive and not yet ready.
     pub async fn new() -> Self {
         let reporter = HealthReporter::new();
-        // tonic starts out with "serving".
+        // tonic defaults to "serving".
         reporter.set_service_status(READY, ServingStatus::NotServing).await;
         reporter.set_service_status(ALIVE, ServingStatus::Serving).await;
         Self { reporter, services: &[], metrics: None }
     }
 
-    /// The same, with metrics beside it on the plain-text port.
+    /// Also serves metrics on the plaintext port.
     pub fn with_metrics(self, metrics: Arc<Metrics>) -> Self {
         Self { metrics: Some(metrics), ..self }
     }
 
-    /// The same, where callers may also ask for these gRPC services by name: they are ready when the process is.
+    /// Also reports these gRPC services by name, with the readiness of the process.
     pub async fn with_services(self, services: &'static [&'static str]) -> Self {
         let health = Self { services, ..self };
         health.set_not_serving().await;
         health
     }
 
-    /// The process wants work.
+    /// Marks the process as ready.
     pub async fn set_serving(&self) {
         self.set_ready(true).await;
     }
 
-    /// The process wants no work: it is starting, stopping, or cannot do it.
+    /// Marks the process as not ready.
     pub async fn set_not_serving(&self) {
         self.set_ready(false).await;
     }
@@ -144,7 +141,7 @@ impl Health {
         }
     }
 
-    /// Says the same of one named part, such as one gRPC service.
+    /// Sets the status of one named service.
     pub async fn set_part(&self, name: &str, serving: bool) {
         let status = if serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         self.reporter.set_service_status(name, status).await;
@@ -155,7 +152,7 @@ impl Health {
         HealthServer::new(HealthService::from_health_reporter(self.reporter.clone()))
     }
 
-    /// Serves health and metrics on `address` without TLS, in a task of its own, until shutdown.
+    /// Spawns a task that serves health and metrics on `address` without TLS, until shutdown.
     pub async fn spawn_plain(&self, address: SocketAddr, shutdown: &Shutdown) -> io::Result<()> {
         let listener = TcpListener::bind(address).await?;
         let (health, stop) = (self.clone(), shutdown.token());
@@ -167,9 +164,8 @@ impl Health {
         Ok(())
     }
 
-    /// Serves health without TLS, for probes and scrapers that have no certificate: by gRPC, as `GET /livez`
-    /// and `GET /readyz` (also `/healthz`), and where there are metrics also `GET /metrics`. Any other path is
-    /// not found. Ends when `shutdown` is cancelled; open watches are dropped then.
+    /// Serves health without TLS, for probes and scrapers: gRPC, `GET /livez`, `GET /readyz` (also `/healthz`) and, if
+    /// configured, `GET /metrics`. Other paths return 404. Returns when `shutdown` is cancelled, dropping open watches.
     pub async fn serve_plain(
         &self,
         listener: TcpListener,
@@ -178,7 +174,7 @@ impl Health {
         self.serve_plain_with(listener, shutdown, PLAIN_CONNECTION_AGE_MAX).await
     }
 
-    /// As [`Self::serve_plain`], with another age.
+    /// Like [`Self::serve_plain`], with a custom maximum connection age.
     pub async fn serve_plain_with(
         &self,
         listener: TcpListener,
@@ -188,7 +184,7 @@ impl Health {
         let seats = Arc::new(Semaphore::new(PLAIN_CONNECTIONS_MAX));
         let incoming =
             TcpListenerStream::new(listener).filter_map(move |accepted| match accepted {
-                // Dropping it tells the caller at once.
+                // Dropping the stream rejects the caller immediately.
                 Ok(stream) => {
                     let seat = Arc::clone(&seats).try_acquire_owned().ok()?;
                     Some(Ok(PlainStream { stream, _seat: seat }))
@@ -212,7 +208,7 @@ impl Health {
             .accept_http1(true)
             .max_concurrent_streams(PLAIN_STREAMS_MAX)
             .max_connection_age(connection_age_max)
-            // Without a grace it would only be asked to end, which it may decline for ever.
+            // Without a grace period, a client could ignore the graceful close indefinitely.
             .max_connection_age_grace(Duration::ZERO)
             .serve_with_incoming(Routes::from(router), incoming);
         tokio::select! {
@@ -222,7 +218,7 @@ impl Health {
     }
 }
 
-/// A connection without TLS. It counts until it is dropped.
+/// A plaintext connection, which holds its permit until dropped.
 struct PlainStream {
     stream: TcpStream,
     _seat: OwnedSemaphorePermit,

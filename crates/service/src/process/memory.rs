@@ -1,18 +1,16 @@
-//! How much memory the process has, and how much it may have.
+//! The process's memory usage and cgroup limit.
 //!
-//! In a container a process is ended by the kernel when it takes more than its control group may have, so
-//! what is kept only for speed is made to fit ([`cache_bytes`]).
+//! The kernel kills a process that exceeds its cgroup's limit, so caches are scaled to fit ([`cache_bytes`]).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// With this much memory or more, caches have their standard size, in bytes.
+/// The memory limit, in bytes, from which caches have their full size.
 const ROOMY: u64 = 1 << 30;
-/// However little memory there is, a cache keeps this part of its standard size.
+/// A cache never shrinks below its full size divided by this.
 const LEAST_PART: u64 = 8;
 
-/// The size for a cache whose standard size is given, both in bytes: less where the control groups of the
-/// process allow less than 1 GiB.
+/// Scales a cache's `standard` size, in bytes, down if the cgroup limit is below 1 GiB.
 pub fn cache_bytes(standard: usize) -> usize {
     scaled(standard, limit_bytes())
 }
@@ -25,15 +23,15 @@ fn scaled(standard: usize, limit: Option<u64>) -> usize {
     usize::try_from(size).unwrap_or(standard)
 }
 
-/// What the control groups of this process allow it, in bytes; none where they set no bound. See
-/// "Memory" in the kernel's `cgroup-v1` and `cgroup-v2` documents.
+/// The process's cgroup memory limit in bytes, if any. See "Memory" in the kernel's `cgroup-v1` and `cgroup-v2`
+/// documentation.
 pub fn limit_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     limit_below(Path::new("/sys/fs/cgroup"), &groups)
 }
 
-/// The least bound of the groups in `groups` and of those above them. In a container the files of the
-/// process's own group often lie at the root, whatever the path says.
+/// The smallest limit of the cgroups in `groups` and their ancestors. In a container, the process's own cgroup is often
+/// mounted at the root regardless of its path.
 fn limit_below(mounted: &Path, groups: &str) -> Option<u64> {
     let bounds = groups.lines().filter_map(|line| {
         let (_, named) = line.split_once(':')?;
@@ -55,7 +53,7 @@ fn limit_below(mounted: &Path, groups: &str) -> Option<u64> {
 }
 
 fn bound(file: &PathBuf) -> Option<u64> {
-    // `max`, or a number that no machine has, is no bound.
+    // `max` or a huge value means no limit.
     let bytes: u64 = fs::read_to_string(file).ok()?.trim().parse().ok()?;
     (bytes < 1 << 60).then_some(bytes)
 }
@@ -68,7 +66,7 @@ pub fn resident_bytes() -> io::Result<u64> {
     })
 }
 
-/// `statm` would be shorter but counts in pages, whose size is one more thing to ask for.
+/// Uses `status` instead of `statm`, which would require the page size.
 fn parse_resident(status: &str) -> Option<u64> {
     let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
@@ -82,8 +80,7 @@ mod tests {
 
     type Files<'a> = &'a [(&'a str, &'a str)];
 
-    /// Goal: the bound is found wherever it stands. Method: trees as both versions of control groups lay
-    /// them out, seen from the host and from within a container.
+    /// Covers cgroup v1 and v2 layouts, as seen from the host and from a container.
     #[test]
     fn the_least_bound_of_all_groups_counts() {
         let cases: &[(Files<'_>, &str, Option<u64>)] = &[

@@ -1,4 +1,4 @@
-//! Stopping in order: one token says that it is time, one tracker knows who is still at work.
+//! Graceful shutdown: a cancellation token signals it, and a task tracker waits for running tasks.
 
 use std::future::Future;
 use std::sync::{Arc, OnceLock};
@@ -19,9 +19,9 @@ use crate::grpc::caller::for_present_caller;
 pub enum Cause {
     /// SIGTERM or SIGINT.
     Signal,
-    /// A part of the process asked for it.
+    /// A component requested it.
     Requested(&'static str),
-    /// A task panicked; what it kept in memory can no longer be trusted.
+    /// A task panicked, so its in-memory state is unreliable.
     Panicked(&'static str),
 }
 
@@ -35,21 +35,19 @@ impl fmt::Display for Cause {
     }
 }
 
-/// Tasks that were still running when the wait was over.
+/// Tasks were still running when the drain timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("{tasks} tasks were still running after {} ms", waited.as_millis())]
 pub struct Undrained {
-    /// How many.
     pub tasks: usize,
-    /// How long they were given.
     pub waited: Duration,
 }
 
-/// The stopping of a process, or of a part of it. Clones are the same part.
+/// The shutdown scope of a process or component. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Shutdown {
     token: CancellationToken,
-    /// The trackers of this part and of all it is part of, the outermost first.
+    /// The trackers of this scope and its ancestors, outermost first.
     trackers: Vec<TaskTracker>,
     /// The token of the whole process.
     root: CancellationToken,
@@ -57,7 +55,7 @@ pub struct Shutdown {
 }
 
 impl Shutdown {
-    /// A process that runs.
+    /// Creates the root scope.
     pub fn new() -> Self {
         let token = CancellationToken::new();
         Self {
@@ -68,8 +66,8 @@ impl Shutdown {
         }
     }
 
-    /// Stops the process at the first SIGTERM or SIGINT. A second one is left without effect: what
-    /// is slow to stop is bounded by [`Self::drain`], and SIGKILL is there for the rest.
+    /// Stops the process on the first SIGTERM or SIGINT. Further signals are ignored: [`Self::drain`] bounds the wait,
+    /// and SIGKILL remains available.
     pub fn listen_for_signals(&self) -> io::Result<JoinHandle<()>> {
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
@@ -83,8 +81,8 @@ impl Shutdown {
         }))
     }
 
-    /// Has SIGHUP end nothing, until the process stops by itself. `logrotate` and `systemctl reload` send it so that a
-    /// process takes up what has changed, and what can change while it runs is taken up without it.
+    /// Ignores SIGHUP until shutdown. `logrotate` and `systemctl reload` send it, but everything reloadable is reloaded
+    /// automatically.
     pub fn outlive_hangups(&self) -> io::Result<JoinHandle<()>> {
         let mut hangup = signal(SignalKind::hangup())?;
         let shutdown = self.clone();
@@ -97,37 +95,34 @@ impl Shutdown {
         }))
     }
 
-    /// Stops the whole process, of which this may be a part.
+    /// Stops the whole process.
     pub fn request(&self, why: &'static str) {
         self.stop(Cause::Requested(why));
     }
 
-    /// Stops this part only.
+    /// Stops only this scope.
     pub fn cancel(&self) {
         self.token.cancel();
     }
 
-    /// Completes when it is time to stop.
     pub fn cancelled(&self) -> WaitForCancellationFuture<'_> {
         self.token.cancelled()
     }
 
-    /// Whether it is time to stop.
     pub fn is_cancelled(&self) -> bool {
         self.token.is_cancelled()
     }
 
-    /// The token itself, for those who want nothing else.
     pub fn token(&self) -> CancellationToken {
         self.token.clone()
     }
 
-    /// Why the process stops, once it does.
+    /// The cause of the shutdown, once it has begun.
     pub fn cause(&self) -> Option<Cause> {
         self.cause.get().copied()
     }
 
-    /// A part that stops with this one, or before it. Its tasks count for both.
+    /// A nested scope, which stops with this one or earlier. Draining either waits for its tasks.
     pub fn child(&self) -> Self {
         let mut trackers = self.trackers.clone();
         trackers.push(TaskTracker::new());
@@ -139,9 +134,8 @@ impl Shutdown {
         }
     }
 
-    /// Runs a task that [`Self::drain`] waits for. The task has to watch [`Self::cancelled`] itself.
-    /// If it panics, the whole process is told to stop. Started while a call is handled, it counts as
-    /// part of that call in traces.
+    /// Spawns a task that [`Self::drain`] waits for. The task must watch [`Self::cancelled`] itself. A panic stops the
+    /// whole process. The task inherits the current call's trace.
     pub fn spawn<F>(&self, name: &'static str, task: F) -> JoinHandle<F::Output>
     where
         F: Future<Output: Send> + Send + 'static,
@@ -149,7 +143,7 @@ impl Shutdown {
         self.spawn_on(&Handle::current(), name, task)
     }
 
-    /// As [`Self::spawn`], on threads of another runtime.
+    /// Like [`Self::spawn`], on another runtime.
     pub fn spawn_on<F>(
         &self,
         runtime: &Handle,
@@ -169,8 +163,7 @@ impl Shutdown {
         })
     }
 
-    /// Waits until all tasks of this part have ended, at most `limit`. It cancels nothing: do that
-    /// before.
+    /// Waits up to `limit` for this scope's tasks to finish. It does not cancel them.
     pub async fn drain(&self, limit: Duration) -> Result<(), Undrained> {
         let tracker = self.trackers.last().expect("there is always one");
         tracker.close();
@@ -194,7 +187,7 @@ impl Default for Shutdown {
     }
 }
 
-/// Notices that the task that owns it is unwinding.
+/// Stops the process if its task panics.
 struct PanicWatch {
     name: &'static str,
     shutdown: Shutdown,

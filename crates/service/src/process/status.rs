@@ -1,5 +1,5 @@
-//! How a process does whatever its role: how long its certificate counts, and how much room is left on its volume. It
-//! shows that in its metrics, and tells it to those who gather the cluster's status.
+//! Status common to all server roles: certificate validity and free disk space. It is exported as metrics and reported
+//! in the cluster status.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,22 +15,21 @@ use tokio_util::sync::CancellationToken;
 use crate::observe::metrics::{Metrics, MetricsError};
 use crate::tls::LiveTls;
 
-/// What a process says of itself. What is not known is zero.
+/// A server's self-reported status. Unknown values are zero.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProcessStatus {
-    /// Since when its certificate counts, ms since the Unix epoch.
+    /// The start of its certificate's validity, in ms since the Unix epoch.
     pub certificate_start_ms: u64,
-    /// When its certificate ends, ms since the Unix epoch.
+    /// Its certificate's expiry, in ms since the Unix epoch.
     pub certificate_expiry_ms: u64,
     /// Size of the volume that it writes to.
     pub volume_size_bytes: u64,
-    /// Free room on that volume.
     pub volume_free_bytes: u64,
     /// Its clock, ms since the Unix epoch.
     pub clock_ms: u64,
 }
 
-/// Looks at certificate and volume when it is asked.
+/// Samples the certificate and volume status.
 pub struct ProcessWatch {
     tls: Arc<LiveTls>,
     volume: Option<PathBuf>,
@@ -46,8 +45,7 @@ struct Gauges {
 }
 
 impl ProcessWatch {
-    /// Of the process with these certificates that writes below the folder `volume`, if it writes anywhere. Its
-    /// gauges are in `metrics` from now on; there can be one of them for each process.
+    /// Registers the gauges in `metrics`, which works once per process. `volume` is the data directory, if any.
     pub fn new(
         metrics: &Metrics,
         tls: Arc<LiveTls>,
@@ -72,10 +70,10 @@ impl ProcessWatch {
         Ok(watch)
     }
 
-    /// Looks, and sets the gauges.
+    /// Takes a new sample and updates the gauges.
     pub fn look(&self) -> ProcessStatus {
         let validity = self.tls.validity().unwrap_or_default();
-        // A volume that cannot be looked at is one of which nothing is known; who writes to it learns why.
+        // If `statvfs` fails, report the volume as unknown; writers report the error.
         let volume = self.volume.as_ref().and_then(|volume| statvfs(volume).ok());
         let bytes = |blocks: Option<u64>, unit: Option<u64>| {
             blocks.unwrap_or(0).saturating_mul(unit.unwrap_or(0))
@@ -100,13 +98,13 @@ impl ProcessWatch {
         status
     }
 
-    /// What was seen at the last look, with the clock of this moment. It never waits for the volume.
+    /// The latest sample with the current clock. Never blocks on the volume.
     pub fn latest(&self) -> ProcessStatus {
         let latest = *self.latest.lock();
         ProcessStatus { clock_ms: now_ms(), ..latest }
     }
 
-    /// Looks again and again until `stop`, for a process that nothing else makes look. For a task of its own.
+    /// Samples periodically until `stop`, for servers that do not sample otherwise. Run it as a task.
     pub async fn watch(self: Arc<Self>, every: Duration, stop: CancellationToken) {
         let mut tick = tokio::time::interval(every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -116,7 +114,7 @@ impl ProcessWatch {
                 _ = tick.tick() => {}
             }
             let watch = Arc::clone(&self);
-            // A volume may take long to answer, and then only this waits for it.
+            // `statvfs` can block for a long time.
             if tokio::task::spawn_blocking(move || watch.look()).await.is_err() {
                 return;
             }
@@ -136,8 +134,6 @@ mod tests {
     use crate::tls::ca::{OneBoxCa, new_request};
     use crate::tls::process_id::ProcessId;
 
-    /// Goal: what an alert goes by is in the metrics: the end of the certificate, and the room on the volume.
-    /// Method: a certificate that is issued here, and the volume the test writes to.
     #[test]
     fn certificate_and_volume_are_told_and_shown() {
         let dir = tempfile::tempdir().unwrap();
@@ -160,8 +156,7 @@ mod tests {
         assert!(text.contains("coffer_volume_free_bytes "));
     }
 
-    /// Goal: a certificate that is replaced while the process runs shows in what it tells and in its metrics, without
-    /// anybody asking. Method: another certificate in place of the first.
+    /// The periodic task picks up a replaced certificate.
     #[tokio::test]
     async fn a_new_certificate_is_seen_by_itself() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,8 +1,7 @@
-//! A certificate authority for clusters that have none of their own, and the certificates of processes.
-//! How they are renewed is in [`renewal`].
+//! The built-in certificate authority, for clusters without an external one. See [`renewal`] for renewing certificates.
 //!
-//! Authority and leaves are ECDSA P-256; an authority made elsewhere may have another key. The authority's
-//! key stands in a file; whoever can read it can get a connection, but is not yet a member of anything.
+//! It generates ECDSA P-256 keys; an external CA may use another algorithm. The CA key is stored in a file. It allows
+//! connecting to servers, but does not grant cluster membership.
 
 pub mod renewal;
 
@@ -23,42 +22,34 @@ use crate::files::{PRIVATE_FILE, create_private_dir, write_atomically};
 use crate::tls::process_id::ProcessId;
 use crate::tls::{TlsFiles, Validity};
 
-/// The file of the authority's certificate, in every directory.
+/// The file name of the CA certificate, in CA and leaf directories.
 pub const CA_FILE: &str = "ca.pem";
-/// The file of the authority's key.
 const CA_KEY_FILE: &str = "ca-key.pem";
-/// The file of a leaf's certificate.
 pub const CERTIFICATE_FILE: &str = "certificate.pem";
-/// The file of a leaf's key.
 pub const KEY_FILE: &str = "key.pem";
 
-/// Certificates count from a little before now, for clocks that are slow.
+/// Certificates are backdated by this much, to tolerate slow clocks.
 const SLOW_CLOCKS: Duration = Duration::from_secs(3600);
 const CA_LIFE: Duration = Duration::from_secs(10 * 365 * 86_400);
-/// How long the certificate of a process counts.
+/// The lifetime of a server's certificate.
 pub const LEAF_LIFE: Duration = Duration::from_secs(365 * 86_400);
 
-/// Every leaf is good for these.
+/// Names included in every leaf certificate.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Why there is no certificate.
+/// Why a certificate operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum OneBoxError {
     #[error("cannot {action}")]
     Certificate {
-        /// What was being done.
         action: &'static str,
-        /// What went wrong.
         #[source]
         source: rcgen::Error,
     },
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -68,7 +59,7 @@ pub enum OneBoxError {
     Random(#[source] getrandom::Error),
 }
 
-/// A certificate authority that signs with a key of its own.
+/// A certificate authority with a local signing key.
 pub struct OneBoxCa {
     pem: String,
     issuer: Issuer<'static, KeyPair>,
@@ -76,35 +67,33 @@ pub struct OneBoxCa {
 
 /// A certificate and its key, as PEM.
 pub struct Issued {
-    /// The certificate.
     pub certificate_pem: String,
-    /// Its key; secret.
     pub key_pem: Zeroizing<String>,
 }
 
 impl OneBoxCa {
-    /// Makes an authority and keeps it nowhere.
+    /// Generates a CA in memory.
     pub fn ephemeral() -> Result<Self, OneBoxError> {
         Ok(Self::generate()?.0)
     }
 
-    /// Makes an authority and keeps it nowhere: its certificate and its key, as PEM.
+    /// Generates a CA in memory, and returns its certificate and key as PEM.
     pub fn new_pems() -> Result<(String, Zeroizing<String>), OneBoxError> {
         let (ca, key_pem) = Self::generate()?;
         Ok((ca.pem, key_pem))
     }
 
-    /// Makes an authority and keeps it in `dir`, in place of one that was there.
+    /// Generates a CA and stores it in `dir`, replacing any existing one.
     pub fn create(dir: &Path) -> Result<Self, OneBoxError> {
         let (ca, key_pem) = Self::generate()?;
         create_private_dir(dir).map_err(io_error("create", dir))?;
-        // The certificate comes last: `load_or_create` takes it as the sign that both are there.
+        // Write the certificate last: `load_or_create` treats it as the commit point.
         write(&dir.join(CA_KEY_FILE), key_pem.as_bytes())?;
         write(&dir.join(CA_FILE), ca.pem.as_bytes())?;
         Ok(ca)
     }
 
-    /// Takes up the authority that [`Self::create`] left in `dir`.
+    /// Loads the CA that [`Self::create`] stored in `dir`.
     pub fn load(dir: &Path) -> Result<Self, OneBoxError> {
         let key_pem = Zeroizing::new(read(&dir.join(CA_KEY_FILE))?);
         let pem = read(&dir.join(CA_FILE))?;
@@ -115,7 +104,7 @@ impl OneBoxCa {
         Ok(Self { pem, issuer })
     }
 
-    /// Takes up an authority whose certificate is the first one in `issuer`, and whose key is in `key`.
+    /// Loads a CA from the first certificate in `issuer` and the key in `key`.
     pub fn read(issuer: &Path, key: &Path) -> Result<Self, OneBoxError> {
         let key_pem = Zeroizing::new(read(key)?);
         let pem = read(issuer)?;
@@ -125,38 +114,36 @@ impl OneBoxCa {
         Ok(Self { pem, issuer })
     }
 
-    /// Takes up the authority in `dir`, or makes one if there is none.
+    /// Loads the CA in `dir`, or creates one.
     pub fn load_or_create(dir: &Path) -> Result<Self, OneBoxError> {
         if dir.join(CA_FILE).exists() { Self::load(dir) } else { Self::create(dir) }
     }
 
-    /// The authority's certificate.
     pub fn certificate_pem(&self) -> &str {
         &self.pem
     }
 
-    /// When the authority itself ends, and with it all that it has signed.
+    /// The CA's expiry, which also ends all its certificates.
     pub fn end(&self) -> Option<SystemTime> {
         let certificate = self.authorities().into_iter().next()?;
         UNIX_EPOCH.checked_add(Duration::from_millis(Validity::of(&certificate)?.end_ms))
     }
 
-    /// The certificates in the authority's file: its own, and others that are trusted as well.
+    /// All certificates in the CA file: its own, then other trusted ones.
     fn authorities(&self) -> Vec<CertificateDer<'static>> {
-        // They were understood when the file was read.
+        // The file was parsed successfully on load.
         CertificateDer::pem_slice_iter(self.pem.as_bytes()).filter_map(Result::ok).collect()
     }
 
-    /// Makes a certificate for a process: good for loopback and `names` (host names or IP addresses),
-    /// as a server and as a client, and saying who it is for.
+    /// Issues a server and client certificate that identifies `peer`, valid for loopback and for `names` (host names or
+    /// IP addresses).
     pub fn issue(&self, names: &[&str], peer: &ProcessId) -> Result<Issued, OneBoxError> {
         let key = new_key()?;
         let certificate_pem = self.certify(&key, names, peer, LEAF_LIFE)?;
         Ok(Issued { certificate_pem, key_pem: Zeroizing::new(key.serialize_pem()) })
     }
 
-    /// The same for a key that is the process's own secret: of its `request` (PKCS #10, DER) only the public
-    /// key counts, and that it proves to have the secret one.
+    /// Like [`Self::issue`], for a PKCS #10 `request` (DER). Only its public key and proof of possession are used.
     pub fn issue_for(
         &self,
         request: &[u8],
@@ -187,7 +174,7 @@ impl OneBoxCa {
         self.sign(key, names, peer, life)
     }
 
-    /// Signs a certificate for these names, of which one is the peer's URI. It ends no later than the authority.
+    /// Signs a certificate for `names`, which include the peer's URI. It expires no later than the CA.
     fn sign(
         &self,
         key: &impl PublicKeyData,
@@ -219,8 +206,7 @@ impl OneBoxCa {
         Ok(certificate.pem())
     }
 
-    /// Makes a certificate for a process and puts it, its key and the authority's certificate into
-    /// `dir`, in place of those that were there.
+    /// Issues a certificate and writes it, its key and the CA certificate to `dir`, replacing existing files.
     pub fn issue_into(
         &self,
         dir: &Path,
@@ -241,7 +227,7 @@ impl OneBoxCa {
     }
 
     fn generate() -> Result<(Self, Zeroizing<String>), OneBoxError> {
-        // Two authorities never have the same name, so a chain leads to one of them at most.
+        // A unique name ensures that a chain matches at most one CA.
         let serial = getrandom::u64().map_err(OneBoxError::Random)?;
         let mut params = CertificateParams::default();
         params.distinguished_name.remove(DnType::CommonName);
@@ -259,13 +245,12 @@ impl OneBoxCa {
     }
 }
 
-/// Makes a certificate that vouches for itself, for servers whose clients know that very certificate; it is good for `names`. Puts
-/// it and its key into `dir`.
+/// Writes a self-signed certificate for `names` and its key to `dir`, for servers whose clients pin the certificate.
 pub fn self_signed_into(dir: &Path, names: &[String]) -> Result<TlsFiles, OneBoxError> {
     let key = new_key()?;
     let mut params = CertificateParams::new(names)
         .map_err(certificate_error("use a host name in a certificate"))?;
-    // Clients that look for an authority find none of this name elsewhere.
+    // A unique name prevents clients from matching it to another issuer.
     let serial = getrandom::u64().map_err(OneBoxError::Random)?;
     params.distinguished_name.remove(DnType::CommonName);
     params.distinguished_name.push(DnType::CommonName, format!("coffer peer {serial:016x}"));
@@ -279,7 +264,7 @@ pub fn self_signed_into(dir: &Path, names: &[String]) -> Result<TlsFiles, OneBox
     Ok(TlsFiles { ca: certificate_file.clone(), certificate: certificate_file, key: key_file })
 }
 
-/// A new key for a certificate, and the request with which a process asks for it (PKCS #10, DER).
+/// Generates a key and its certificate signing request (PKCS #10, DER).
 pub fn new_request() -> Result<(Vec<u8>, Zeroizing<String>), OneBoxError> {
     let key = new_key()?;
     let request = CertificateParams::default()
@@ -339,8 +324,7 @@ mod tests {
         assert_ne!(serial(), serial());
     }
 
-    /// Goal: an authority that another one made, as a certificate manager does, issues certificates that lead to
-    /// the root. Method: root and intermediate are made here; rustls follows the chain, and does not without the
+    /// An external intermediate CA issues certificates that chain to its root. Verification fails without the
     /// intermediate or for another name.
     #[test]
     fn an_authority_made_elsewhere_issues_certificates_that_lead_to_its_root() {

@@ -1,21 +1,21 @@
-//! Who a process is: a random id and an Ed25519 key, made at its first start and kept on its volume.
+//! A server's identity: a random ID and an Ed25519 key, generated at first start and stored on its volume.
 //!
-//! The volume owns the identity; a process only borrows it, and holds the volume's lock for as long
-//! as it does. An identity that cannot be read is never replaced: a new one would be a stranger.
+//! The identity belongs to the volume, and a process holds the volume's lock while it uses it. An unreadable identity
+//! is never regenerated, because the cluster would not recognise a new one.
 //!
 //! The file `identity`, version 1 (integers little-endian, 188 bytes):
 //!
 //! ```text
-//!   0  magic      8  "COFFERID"
-//!   8  version    2  1
-//!  10  bound      1  0: belongs to no cluster yet, 1: belongs to the one below
-//!  11  role len   1  1..=32
-//!  12  role      32  ASCII, zeroes after its length
-//!  44  id        16
-//!  60  seed      32  of the Ed25519 key; secret
-//!  92  cluster   32  zeroes while not bound
-//! 124  public    32  the public key, so that a damaged seed is noticed as such
-//! 156  checksum  32  BLAKE3 of all before it
+//!     0  magic      8  "COFFERID"
+//!     8  version    2  1
+//!    10  bound      1  0: belongs to no cluster yet, 1: belongs to the one below
+//!    11  role len   1  1..=32
+//!    12  role      32  ASCII, zero-padded
+//!    44  id        16
+//!    60  seed      32  of the Ed25519 key; secret
+//!    92  cluster   32  zeroes while not bound
+//!   124  public    32  the public key, to detect a damaged seed
+//!   156  checksum  32  BLAKE3 of the preceding bytes
 //! ```
 
 use std::fs::{self, File, OpenOptions};
@@ -33,9 +33,8 @@ use zeroize::Zeroizing;
 use crate::files::{PRIVATE_FILE, create_private_dir, remove_unfinished, write_atomically};
 use crate::tls::process_id::ProcessId;
 
-/// The name of the file that holds the identity.
 const FILE: &str = "identity";
-/// The name of the file whose lock says that the volume is in use.
+/// The lock file that marks the volume as in use.
 const LOCK: &str = "lock";
 
 const MAGIC: &[u8; 8] = b"COFFERID";
@@ -48,12 +47,10 @@ const ROLE_FIELD: usize = 32;
 pub enum IdentityError {
     #[error("invalid role name {role:?}: use 1 to 32 lower-case letters, digits or '-'")]
     InvalidRole {
-        /// What was given.
         role: String,
     },
     #[error("the volume {} is in use by another process; give each process its own volume", dir.display())]
     Locked {
-        /// The volume.
         dir: PathBuf,
     },
     #[error(
@@ -61,11 +58,10 @@ pub enum IdentityError {
         dir.display()
     )]
     WrongRole {
-        /// The volume.
         dir: PathBuf,
         /// The role of this process.
         expected: String,
-        /// The role the volume was made for.
+        /// The role recorded on the volume.
         found: String,
     },
     #[error(
@@ -74,11 +70,10 @@ pub enum IdentityError {
         dir.display()
     )]
     ForeignVolume {
-        /// The volume.
         dir: PathBuf,
-        /// The cluster this process was told to serve.
+        /// The configured cluster.
         expected: ClusterId,
-        /// The cluster the volume was made for.
+        /// The cluster that the volume is bound to.
         found: ClusterId,
     },
     #[error(
@@ -87,25 +82,18 @@ pub enum IdentityError {
         path.display()
     )]
     Corrupt {
-        /// The file.
         path: PathBuf,
-        /// What is wrong with it.
         reason: &'static str,
     },
     #[error("{} has format version {found}, but this release supports only version {VERSION}; upgrade Coffer", path.display())]
     UnknownVersion {
-        /// The file.
         path: PathBuf,
-        /// The version it says it has.
         found: u16,
     },
     #[error("cannot {action} {}", path.display())]
     Io {
-        /// What was being done.
         action: &'static str,
-        /// To which file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -113,33 +101,33 @@ pub enum IdentityError {
     Random(#[source] getrandom::Error),
 }
 
-/// A process's id and secret key, and the lock of the volume they stand on.
+/// A server's ID and secret key. Holds the volume's lock.
 pub struct ProcessIdentity {
     dir: PathBuf,
     peer: ProcessId,
     key: SigningKey,
     cluster: Mutex<Option<ClusterId>>,
-    // Closing the file gives the lock back.
+    // Closing the file releases the lock.
     _lock: File,
 }
 
 impl ProcessIdentity {
-    /// Takes the volume `dir` for this process, and makes an identity at its first start.
+    /// Locks the volume `dir` and loads its identity, creating one at first start.
     ///
-    /// With a `cluster`, a volume that belongs to none yet is bound to it, and one that belongs to
-    /// another is refused. The volume stays locked until the value is dropped.
+    /// If `cluster` is given, an unbound volume is bound to it, and a volume of another cluster is rejected. The lock
+    /// is held until the value is dropped.
     pub fn load_or_create(
         dir: &Path,
         role: &str,
         cluster: Option<&ClusterId>,
     ) -> Result<Self, IdentityError> {
-        // The role is checked before anything is written; the id is replaced below.
+        // Validate the role, with a placeholder ID, before writing anything.
         ProcessId::new(role, [0; 16])
             .map_err(|_| IdentityError::InvalidRole { role: role.to_owned() })?;
         create_private_dir(dir).map_err(io_error("create", dir))?;
         let lock = lock_volume(dir)?;
         let path = dir.join(FILE);
-        // Under the lock there is no other writer whose unfinished file this could be.
+        // The lock guarantees that no other writer owns a temporary file.
         remove_unfinished(&path).map_err(io_error("remove temporary files next to", &path))?;
         let record = match fs::read(&path) {
             Ok(bytes) => Record::decode(&path, &Zeroizing::new(bytes))?,
@@ -172,8 +160,8 @@ impl ProcessIdentity {
         Ok(identity)
     }
 
-    /// Who the process of the volume `dir` is, without taking the volume: nobody yet before its first
-    /// start. What is wrong with a volume is for [`Self::load_or_create`] to say.
+    /// Reads the volume's ID without locking it. `None` before the first start or on any error, which
+    /// [`Self::load_or_create`] reports.
     pub fn recorded(dir: &Path) -> Option<ProcessId> {
         let path = dir.join(FILE);
         let bytes = Zeroizing::new(fs::read(&path).ok()?);
@@ -181,15 +169,15 @@ impl ProcessIdentity {
         ProcessId::new(&record.role, record.id).ok()
     }
 
-    /// The content of an identity file that is kept nowhere yet.
+    /// Generates the contents of a new identity file.
     pub fn new_file(role: &str) -> Result<Zeroizing<Vec<u8>>, IdentityError> {
         ProcessId::new(role, [0; 16])
             .map_err(|_| IdentityError::InvalidRole { role: role.to_owned() })?;
         Ok(Record::random(role, None)?.encode())
     }
 
-    /// The key in the folder `dir`, without taking the folder: for one that cannot be written to, such as a
-    /// secret that is mounted. The role has to be `role`.
+    /// Reads the key in `dir` without locking, for read-only directories such as a mounted secret. The identity must
+    /// have `role`.
     pub fn read_key(dir: &Path, role: &str) -> Result<ProcessKey, IdentityError> {
         let path = dir.join(FILE);
         let bytes = Zeroizing::new(fs::read(&path).map_err(io_error("read", &path))?);
@@ -204,8 +192,7 @@ impl ProcessIdentity {
         Ok(ProcessKey(SigningKey::from_bytes(&record.seed)))
     }
 
-    /// Records, for ever, that this volume belongs to `cluster`. Binding it again to the same
-    /// cluster does nothing; to another one it is refused.
+    /// Permanently binds the volume to `cluster`. Idempotent; fails if it is bound to another.
     pub fn bind(&self, cluster: &ClusterId) -> Result<(), IdentityError> {
         let mut bound = self.cluster.lock();
         match *bound {
@@ -230,33 +217,30 @@ impl ProcessIdentity {
         Ok(())
     }
 
-    /// The random id of the process.
     pub const fn id(&self) -> &[u8; 16] {
         self.peer.id()
     }
 
-    /// What the process does.
     pub fn role(&self) -> &str {
         self.peer.role()
     }
 
-    /// Role and id, as they stand in the process's certificate.
+    /// The role and ID, as in the server's certificate.
     pub const fn process_id(&self) -> &ProcessId {
         &self.peer
     }
 
-    /// The cluster the volume belongs to, if it belongs to one yet.
+    /// The cluster that the volume is bound to, if any.
     pub fn cluster(&self) -> Option<ClusterId> {
         *self.cluster.lock()
     }
 
-    /// The volume.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 }
 
-/// A secret key that was read from an identity. It is wiped when it is dropped.
+/// A secret key read from an identity file. Zeroised on drop.
 pub struct ProcessKey(SigningKey);
 
 impl Signer for ProcessKey {
@@ -313,7 +297,7 @@ fn lock_volume(dir: &Path) -> Result<File, IdentityError> {
     }
 }
 
-/// What the file holds.
+/// The decoded identity file.
 struct Record {
     role: String,
     id: [u8; 16],
@@ -368,7 +352,7 @@ impl Record {
         if blake3::hash(body).as_bytes() != checksum {
             return Err(corrupt("checksum mismatch"));
         }
-        // The checksum holds, so what follows was written by us; it is still read without trust.
+        // The checksum matches, but still validate every field.
         let role_len = usize::from(body[11]);
         let role = body[12..12 + ROLE_FIELD]
             .get(..role_len)

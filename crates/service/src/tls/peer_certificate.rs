@@ -1,5 +1,5 @@
-//! The certificate of a person's machine that gives chunks to others (docs/formats/sessions.md). It vouches for itself, and
-//! names the session that the machine takes part with, so that nobody can pass it off as their own.
+//! The self-signed certificate of a peer, a user's machine that serves chunks. It names the peer's session, so that no
+//! other session can claim it. See `docs/formats/sessions.md`.
 
 use std::path::Path;
 
@@ -9,10 +9,10 @@ use x509_parser::extensions::GeneralName;
 use crate::tls::TlsFiles;
 use crate::tls::ca::{OneBoxError, self_signed_into};
 
-/// What every such certificate is good for.
+/// The server name in every peer certificate.
 pub const PEER_SERVER_NAME: &str = "peer.coffer.internal";
 
-/// The name for one session. A label of a host name has no room for the whole hash.
+/// The DNS name for a session. It uses half of the hash, to fit in a DNS label.
 fn session_name(session: &CertificateHash) -> String {
     let hash = &session.as_hash().as_bytes()[..16];
     format!(
@@ -21,7 +21,7 @@ fn session_name(session: &CertificateHash) -> String {
     )
 }
 
-/// Makes the certificate of a machine, and puts it and its key into `dir`.
+/// Generates a peer certificate and writes it and its key to `dir`.
 pub fn peer_certificate_into(
     dir: &Path,
     session: &CertificateHash,

@@ -1,8 +1,7 @@
-//! Who a process says it is in its certificate: `coffer://<role>/<32 hex digits>`, as a URI among the
-//! certificate's alternative names.
+//! A server's identity in its certificate: the URI `coffer://<role>/<32 hex digits>` among the subject alternative
+//! names.
 //!
-//! It is a claim that a certificate authority vouches for. Whether its holder belongs to the cluster
-//! is decided elsewhere: a certificate alone admits nobody.
+//! The CA attests only this identity. Cluster membership is checked separately.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +10,6 @@ use std::sync::Arc;
 use rustls::pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 
-/// The scheme of the URI.
 const SCHEME: &str = "coffer://";
 /// The longest name of a role.
 pub const ROLE_BYTES_MAX: usize = 32;
@@ -23,13 +21,13 @@ pub struct ProcessId {
     id: [u8; 16],
 }
 
-/// Text that does not name a peer.
+/// The text is not a valid [`ProcessId`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("invalid peer ID: expected coffer://<role>/<32 lower-case hexadecimal digits>")]
 pub struct InvalidProcessId;
 
 impl ProcessId {
-    /// Names a process. A role is 1 to 32 lower-case letters, digits and `-`.
+    /// A role is 1 to 32 lower-case letters, digits and `-`.
     pub fn new(role: &str, id: [u8; 16]) -> Result<Self, InvalidProcessId> {
         let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if role.is_empty() || role.len() > ROLE_BYTES_MAX || !role.bytes().all(plain) {
@@ -38,12 +36,11 @@ impl ProcessId {
         Ok(Self { role: role.into(), id })
     }
 
-    /// What the process does.
     pub fn role(&self) -> &str {
         &self.role
     }
 
-    /// The random id the process keeps on its volume.
+    /// The random ID stored on the server's volume.
     pub const fn id(&self) -> &[u8; 16] {
         &self.id
     }
@@ -79,8 +76,7 @@ impl FromStr for ProcessId {
     }
 }
 
-/// Who the first certificate of a verified chain belongs to. `None` if it does not say, says it in a
-/// form that is not ours, or says it twice.
+/// The identity in the leaf of a verified chain. `None` if it is missing, malformed or ambiguous.
 pub fn process_of_certificate(certs: &[CertificateDer<'_>]) -> Option<ProcessId> {
     let (_, leaf) = x509_parser::parse_x509_certificate(certs.first()?).ok()?;
     let names = leaf.subject_alternative_name().ok()??;

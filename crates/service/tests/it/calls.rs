@@ -1,4 +1,4 @@
-//! Calls that are not what they should be: each gets a status, and the next call is served.
+//! Malformed calls: each gets a status, and the server keeps serving.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::raw::*;
 use super::*;
 
-/// A request as it should be, to be spoiled.
+/// A valid request, for tests to modify.
 fn call() -> http::request::Builder {
     Request::builder()
         .method("POST")
@@ -19,13 +19,13 @@ fn call() -> http::request::Builder {
         .header("te", "trailers")
 }
 
-/// A message in its frame.
+/// Adds the gRPC length prefix to a message.
 fn message(compressed: u8, bytes: &[u8]) -> Vec<u8> {
     let length = u32::try_from(bytes.len()).unwrap().to_be_bytes();
     [&[compressed], &length[..], bytes].concat()
 }
 
-/// What the server says to a call: the HTTP status, and gRPC's.
+/// Sends a call, and returns the HTTP status and the gRPC code.
 async fn answer(
     server: &Running,
     tls: &Arc<ClientConfig>,
@@ -37,7 +37,7 @@ async fn answer(
     let told = async {
         let mut requests = requests.ready().await?;
         let (answer, mut sent) = requests.send_request(request.body(()).unwrap(), false)?;
-        // It may have been answered before it was sent whole.
+        // The server may respond before the body is sent.
         let _ = sent.send_data(Bytes::from(body), true);
         let (head, mut body) = answer.await?.into_parts();
         while let Some(part) = body.data().await {
@@ -47,7 +47,7 @@ async fn answer(
         let told = |of: &HeaderMap| Status::from_header_map(of).map(|status| status.code());
         Result::<_, h2::Error>::Ok((head.status.as_u16(), told(&head.headers).or(told(&trailers))))
     };
-    let told = timeout(LONG, told).await.expect("it answers").expect("with an answer");
+    let told = timeout(LONG, told).await.expect("the server responds in time").expect("the stream is not reset");
     connection.abort();
     told
 }

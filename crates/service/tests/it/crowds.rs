@@ -1,4 +1,4 @@
-//! More connections than there is room for.
+//! Global and per-address connection limits.
 
 use std::fs;
 use std::net::Ipv4Addr;
@@ -13,12 +13,12 @@ use tokio::time::timeout;
 use super::raw::*;
 use super::*;
 
-/// Connections to open at most; fewer where the system does not let the test have so many.
+/// The number of connections to open, if the file descriptor limit allows.
 const CROWD: usize = 10_000;
-/// Connecting faster than the server accepts would only test the queue of the system.
+/// Connections per batch. Connecting faster than the server accepts would only test the listen backlog.
 const AT_ONCE: usize = 100;
 
-/// So many that client and server, both in this process, find descriptors, and some are left.
+/// The number of connections for which client and server, both in this process, have file descriptors to spare.
 fn crowd() -> usize {
     let descriptors = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
     let descriptors = descriptors.map_or(usize::MAX, |it| usize::try_from(it).unwrap());
@@ -31,7 +31,7 @@ fn resident_bytes() -> u64 {
     line.trim().trim_end_matches("kB").trim().parse::<u64>().unwrap() * 1024
 }
 
-/// Connections that say nothing, each from the address of its number.
+/// Opens connections that send nothing. `from` gives each one's source address.
 async fn silent(server: &Running, count: usize, from: fn(usize) -> Ipv4Addr) -> Vec<TcpStream> {
     let mut streams = Vec::with_capacity(count);
     while streams.len() < count {
@@ -46,8 +46,7 @@ async fn silent(server: &Running, count: usize, from: fn(usize) -> Ipv4Addr) -> 
     streams
 }
 
-/// Goal: no address keeps others out. Method: a crowd from one address; the server keeps its share and
-/// closes the rest at once, and clients from elsewhere come in and are served.
+/// The server keeps one address's quota of connections, closes the rest immediately and still serves other addresses.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crowd_from_one_address_keeps_nobody_out() {
     let standard = ServerLimits::standard();
@@ -60,22 +59,21 @@ async fn a_crowd_from_one_address_keeps_nobody_out() {
     let memory = resident_bytes();
     let mut streams = silent(&server, crowd, |_| Ipv4Addr::new(127, 0, 0, 2)).await;
 
-    // Those from elsewhere, old and new.
+    // Existing and new clients from another address are served.
     assert_eq!(check(before).await.unwrap(), SERVING);
     assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING);
     let surplus = u64::try_from(crowd - limits.connections_per_address_max).unwrap();
     assert_eq!(server.stats.connections_refused.load(Ordering::Relaxed), surplus);
     let grown = resident_bytes().saturating_sub(memory);
     assert!(grown < 64 << 20, "{crowd} connections cost {grown} bytes");
-    // The surplus is told at once; the first ones are still waited for.
+    // Surplus connections are closed immediately; the admitted ones are still pending.
     let last = streams.last_mut().unwrap();
     let end = timeout(LONG, last.read(&mut [0])).await.unwrap();
     assert!(matches!(end, Ok(0) | Err(_)));
     assert_eq!(server.handshakes_failed(), 0);
 }
 
-/// Goal: a server that is full goes on serving whom it has, and has room again once the silent ones
-/// are given up. Method: a crowd from many addresses takes every connection there is.
+/// A full server keeps serving existing clients, and admits new ones after idle handshakes time out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crowd_from_everywhere_goes_away_again() {
     let limits = ServerLimits {
@@ -89,7 +87,7 @@ async fn a_crowd_from_everywhere_goes_away_again() {
     let from = |number| Ipv4Addr::new(127, 0, 1, u8::try_from(number % 200).unwrap() + 1);
     let mut streams = Vec::new();
     let shut_out = async {
-        // On a machine so slow that the first ones are given up before the last have come, more come.
+        // Repeat, in case the first connections time out before the last are open.
         loop {
             streams.extend(silent(&server, limits.connections_max, from).await);
             if check(server.channel(Arc::clone(&tls))).await.is_err() {
@@ -111,8 +109,7 @@ async fn a_crowd_from_everywhere_goes_away_again() {
     drop(streams);
 }
 
-/// Goal: connections that are ready and idle are bounded and come back. Method: as many as one address
-/// may have, all with TLS and HTTP/2; then one more; then one of them goes.
+/// Fills one address's quota with established connections, then closes one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ready_connections_are_bounded_and_come_back() {
     let limits = ServerLimits { connections_per_address_max: 200, ..ServerLimits::standard() };
@@ -134,9 +131,7 @@ async fn ready_connections_are_bounded_and_come_back() {
     timeout(LONG, let_in).await.unwrap();
 }
 
-/// Goal: the plain port cannot be taken from probes for long, nor take descriptors from the rest of
-/// the process. Method: silent connections up to its bound, one that is refused, and a probe that gets
-/// in once the silent ones are too old.
+/// Idle connections fill the plaintext port, one more is rejected, and a probe succeeds once they reach the age limit.
 #[tokio::test]
 async fn the_plain_port_is_bounded() {
     let health = Health::new().await;
@@ -150,7 +145,7 @@ async fn the_plain_port_is_bounded() {
     let mut silent = Vec::new();
     for number in 0..PLAIN_CONNECTIONS_MAX {
         let mut stream = TcpStream::connect(addr).await.unwrap();
-        // Silent at once, within the head of HTTP/1, and after the preface of HTTP/2.
+        // Stall before any bytes, within an HTTP/1 header, or after the HTTP/2 preface.
         let said = [&b""[..], b"GET /metrics HTTP/1.1\r\nHost", PREFACE][number % 3];
         stream.write_all(said).await.unwrap();
         silent.push(stream);

@@ -1,26 +1,25 @@
-//! Frames that are sent to do harm: the connection is closed, the process lives, others are served.
+//! HTTP/2 frame floods: the server closes the connection and keeps serving other clients.
 
 use tokio::time::timeout;
 
 use super::raw::*;
 use super::*;
 
-/// What is sent over and over, and how the server says goodbye.
+/// A repeated frame, and the expected way of closing.
 struct Flood {
     name: &'static str,
-    /// Sent once before.
+    /// Sent once, before the flood.
     first: Vec<u8>,
-    /// The frame of the given turn; stream numbers of clients are odd.
+    /// Builds the nth frame. Client stream IDs are odd.
     each: fn(u32) -> Vec<u8>,
-    /// Of HTTP/2's error codes; nothing where the connection just ends.
+    /// The expected GOAWAY error code; `None` if the connection is simply closed.
     goodbye: Option<u32>,
 }
 
 const PROTOCOL_ERROR: u32 = 1;
 const ENHANCE_YOUR_CALM: u32 = 11;
 
-/// Goal: no flood costs more than a bounded number of frames. Method: each is sent until the server
-/// closes, far beyond any bound; meanwhile and afterwards another client is served.
+/// Each flood is sent until the server closes the connection. Another client is served during and after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flood_ends_with_its_connection() {
     let limits = ServerLimits { useless_bytes_max: 256 << 10, ..ServerLimits::standard() };
@@ -87,7 +86,7 @@ async fn a_flood_ends_with_its_connection() {
             first: Vec::new(),
             each: |turn| {
                 let stream = turn * 2 + 1;
-                // It promises a body and has none.
+                // Declares a body but sends none.
                 let promise = [call_headers(), headers(&[("content-length", "5")])].concat();
                 frame(HEADERS, END_HEADERS | END_STREAM, stream, &promise)
             },
@@ -117,7 +116,7 @@ async fn a_flood_ends_with_its_connection() {
         let flooding = tokio::spawn(async move {
             use tokio::io::AsyncWriteExt;
             writer.write_all(&first).await?;
-            // Tens of MiB of each: far beyond what any bound allows, and what the sockets hold between us.
+            // Tens of MiB: far more than any limit plus the socket buffers.
             for batch in 0..30_000u32 {
                 let frames: Vec<u8> = (batch * 100..batch * 100 + 100).flat_map(each).collect();
                 writer.write_all(&frames).await?;
@@ -127,20 +126,19 @@ async fn a_flood_ends_with_its_connection() {
         });
         assert_eq!(check(other.clone()).await.unwrap(), SERVING, "during {name}");
         let said = timeout(LONG, reader.until_closed()).await.expect(name);
-        // What was said may get lost on the way: the connection is reset where more was on its way in.
+        // The GOAWAY may be lost, because closing with unread data resets the connection.
         assert!(said == goodbye || said.is_none(), "{name}: {said:?}");
         let flooded = timeout(LONG, flooding).await.expect(name).unwrap();
-        assert!(flooded.is_err(), "{name}: the whole flood was taken");
+        assert!(flooded.is_err(), "{name}: the server accepted the whole flood");
         assert_eq!(check(other.clone()).await.unwrap(), SERVING, "after {name}");
         assert_eq!(check(server.channel(Arc::clone(&tls))).await.unwrap(), SERVING, "{name}");
     }
     assert!(!server.task.is_finished());
-    // Those the library would have answered for ever.
+    // The floods that the HTTP/2 library alone would have tolerated indefinitely.
     assert!(server.stats.connections_stuck.load(Ordering::Relaxed) >= 4);
 }
 
-/// A client that only reads sends nothing but pings and windows; as long as its requests get on, that
-/// is no flood.
+/// A reading client sends only pings and window updates. That is not a flood while its requests make progress.
 #[tokio::test]
 async fn what_leads_to_something_is_no_flood() {
     let limits = ServerLimits { useless_bytes_max: 16 << 10, ..ServerLimits::standard() };
@@ -153,17 +151,17 @@ async fn what_leads_to_something_is_no_flood() {
         let call = frame(HEADERS, END_HEADERS, stream, &call_headers());
         let message = frame(DATA, END_STREAM, stream, &[0; 5]);
         raw.send(&[call, message].concat()).await.unwrap();
-        // The answer: head, message, trailers.
+        // The response: headers, message, trailers.
         let mut parts = 0;
         while parts < 3 {
             let next = timeout(LONG, raw.reader.next()).await.unwrap();
-            let (kind, _, _) = next.expect("it is no flood");
+            let (kind, _, _) = next.expect("the connection stays open");
             parts += u32::from(matches!(kind, HEADERS | DATA));
         }
     }
 }
 
-/// Headers beyond `HEADER_BYTES_MAX` are refused, each request by itself.
+/// Headers beyond `HEADER_BYTES_MAX` are rejected per request.
 #[tokio::test]
 async fn headers_are_bounded() {
     let (server, tls) = open_door(ServerLimits::standard()).await;
@@ -171,14 +169,14 @@ async fn headers_are_bounded() {
         let mut client =
             tonic_health::pb::health_client::HealthClient::new(server.channel(Arc::clone(&tls)));
         let mut request = tonic::Request::new(HealthCheckRequest { service: String::new() });
-        // In pieces: one value may be smaller than the whole.
+        // Use many headers: the limit applies to their total.
         for at in 0..bytes / 4096 {
             let name = format!("x-{at}").parse::<tonic::metadata::AsciiMetadataKey>().unwrap();
             request.metadata_mut().insert(name, "y".repeat(4096).parse().unwrap());
         }
         let answer = timeout(LONG, client.check(request)).await.unwrap();
         assert_eq!(answer.is_ok(), served, "{bytes}: {answer:?}");
-        // The next request finds a server.
+        // The server still serves the next request.
         let small = HealthCheckRequest { service: String::new() };
         let again = timeout(LONG, async {
             while client.check(small.clone()).await.is_err() {

@@ -1,4 +1,4 @@
-//! Real connections over loopback: TLS, who is let in, reloading, bounds, and stopping.
+//! Integration tests over loopback: TLS, authentication, certificate reloading, limits and shutdown.
 #![allow(clippy::unwrap_used)]
 
 mod calls;
@@ -36,10 +36,10 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_client::HealthClient;
 use tower::ServiceBuilder;
 
-/// Long enough for anything that is not stuck.
+/// A timeout that only a hung test reaches.
 const LONG: Duration = Duration::from_secs(30);
 
-/// An authority with the directory its certificates go to.
+/// A test CA and the directory for its certificates.
 struct Authority {
     ca: OneBoxCa,
     dir: TempDir,
@@ -67,10 +67,10 @@ fn peer(role: &str) -> ProcessId {
     ProcessId::new(role, [7; 16]).unwrap()
 }
 
-/// Whom the server saw, for each request: by our own accessor, and by how many certificates by tonic's.
+/// Per request: the peer from `ConnectionInfo`, and the number of certificates from tonic's accessor.
 type Seen = mpsc::UnboundedReceiver<(Option<ProcessId>, usize)>;
 
-/// A server of the health service, and nothing else.
+/// A test server with the health service.
 struct Running {
     addr: SocketAddr,
     health: Health,
@@ -140,8 +140,8 @@ async fn check(channel: Channel) -> Result<i32, Status> {
 const SERVING: i32 = 1;
 const NOT_SERVING: i32 = 2;
 
-/// The refusal itself. Its code is not looked at: tonic's differs from run to run where the server
-/// closes after the client's handshake is done.
+/// Expects the call to fail. The code is not checked: tonic's varies when the server closes after the client's
+/// handshake has finished.
 async fn check_refused(channel: Channel) -> Status {
     let status = check(channel).await.unwrap_err();
     assert_ne!(status.code(), Code::Ok);

@@ -1,4 +1,4 @@
-//! The authority of one box: kept, taken up again, and known by its leaves.
+//! The built-in CA: persistence, reloading and the identity in its certificates.
 
 use std::os::unix::fs::PermissionsExt;
 

@@ -1,4 +1,4 @@
-//! A client that keeps to no rules: TLS, and whatever frames one likes (RFC 9113).
+//! A raw HTTP/2 client that sends arbitrary frames over TLS (RFC 9113).
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ pub(crate) const ACK: u8 = 1;
 pub(crate) const END_STREAM: u8 = 1;
 pub(crate) const END_HEADERS: u8 = 4;
 
-/// A server that asks nobody for a certificate, and the TLS of its clients.
+/// Starts a server without client authentication. Also returns a client configuration.
 pub(crate) async fn open_door(limits: ServerLimits) -> (Running, Arc<ClientConfig>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
@@ -50,7 +50,7 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     frame
 }
 
-/// Headers in the plainest form HPACK has: nothing indexed, nothing compressed.
+/// Encodes headers as HPACK literals, without indexing or Huffman coding.
 pub(crate) fn headers(of: &[(&str, &str)]) -> Vec<u8> {
     let mut block = Vec::new();
     for (name, value) in of {
@@ -73,7 +73,7 @@ pub(crate) fn headers(of: &[(&str, &str)]) -> Vec<u8> {
     block
 }
 
-/// What every call of a gRPC method begins with.
+/// The headers of a valid gRPC call.
 pub(crate) fn call_headers() -> Vec<u8> {
     headers(&[
         (":method", "POST"),
@@ -85,7 +85,7 @@ pub(crate) fn call_headers() -> Vec<u8> {
     ])
 }
 
-/// A connection on which HTTP/2 has begun.
+/// A connection that has sent the HTTP/2 preface and settings.
 pub(crate) struct Raw {
     pub(crate) reader: RawReader,
     pub(crate) writer: WriteHalf<TlsStream<TcpStream>>,
@@ -109,7 +109,7 @@ impl Raw {
 }
 
 impl RawReader {
-    /// Kind, flags and payload of the next frame; nothing once the connection is gone.
+    /// The type, flags and payload of the next frame; `None` once the connection is closed.
     pub(crate) async fn next(&mut self) -> Option<(u8, u8, Vec<u8>)> {
         let mut head = [0; 9];
         self.0.read_exact(&mut head).await.ok()?;
@@ -119,7 +119,7 @@ impl RawReader {
         Some((head[3], head[4], payload))
     }
 
-    /// Reads until the server has closed; gives the code it said goodbye with, if it did.
+    /// Reads until the server closes. Returns the GOAWAY error code, if any.
     pub(crate) async fn until_closed(mut self) -> Option<u32> {
         let mut code = None;
         while let Some((kind, _, payload)) = self.next().await {

@@ -1,4 +1,4 @@
-//! Certificates that change under a running process.
+//! Hot reloading of certificates.
 
 use coffer_service::tls::{TlsError, client_config};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -7,7 +7,7 @@ use tokio_rustls::TlsConnector;
 
 use super::*;
 
-/// The certificate the server shows to a new connection.
+/// The certificate that the server presents to a new connection.
 async fn shown(server: &Running, tls: &Arc<LiveTls>) -> CertificateDer<'static> {
     let stream = TcpStream::connect(server.addr).await.unwrap();
     let name = ServerName::try_from("localhost").unwrap();
@@ -28,13 +28,13 @@ async fn a_new_certificate_is_shown_to_new_connections_and_old_ones_live_on() {
     assert_eq!(check(open.clone()).await.unwrap(), SERVING);
 
     authority.files(&keeper);
-    assert_eq!(shown(&server, &client).await, before, "nobody has looked yet");
+    assert_eq!(shown(&server, &client).await, before, "the files have not been reloaded yet");
     assert!(live.reload().unwrap());
     assert_ne!(shown(&server, &client).await, before);
     assert_eq!(check(open).await.unwrap(), SERVING);
 }
 
-/// Goal: moving to another authority locks out the certificates of the former one, both ways.
+/// After a change of CA, both sides reject the previous CA's certificates.
 #[tokio::test]
 async fn a_new_authority_is_taken_up_by_servers_and_clients() {
     let (old, new) = (Authority::new(), Authority::new());
@@ -48,7 +48,7 @@ async fn a_new_authority_is_taken_up_by_servers_and_clients() {
     new.files_in(&old.dir.path().join("keeper"), &keeper);
     assert!(live.reload().unwrap());
     check_refused(server.channel(&client)).await;
-    // A client that trusts the new authority but still shows the old certificate.
+    // A client that trusts the new CA but still presents its old certificate.
     let mut half = old.files_in(&old.dir.path().join("half"), &worker);
     half.ca = new.files(&worker).ca;
     check_refused(server.channel(Arc::new(client_config(&half).unwrap()))).await;
@@ -59,7 +59,7 @@ async fn a_new_authority_is_taken_up_by_servers_and_clients() {
     assert_eq!(
         check(lazy).await.unwrap(),
         SERVING,
-        "a channel takes what is there when it connects"
+        "a channel uses the configuration at connection time"
     );
 }
 
@@ -73,7 +73,7 @@ async fn files_that_do_not_fit_leave_the_former_ones_in_use() {
     let client = authority.tls(&peer("worker"), ClientAuth::Required);
     let before = shown(&server, &client).await;
 
-    // The certificate has come, its key not yet.
+    // The new certificate is written before its key.
     let next = authority.ca.issue(&[], &keeper).unwrap();
     std::fs::write(&files.certificate, &next.certificate_pem).unwrap();
     for _ in 0..2 {

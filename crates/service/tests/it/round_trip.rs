@@ -1,4 +1,4 @@
-//! Who is let in, and as whom.
+//! Mutual TLS authentication, and the plaintext health and metrics port.
 
 use rustls::pki_types::ServerName;
 use rustls::version::TLS12;
@@ -54,7 +54,7 @@ async fn a_client_of_another_authority_is_refused() {
         ServerLimits::standard(),
     )
     .await;
-    // It knows the right authority, but its certificate is from elsewhere.
+    // The client trusts the right CA, but its certificate is from another.
     let mut files = stranger.files(&peer("worker"));
     files.ca = authority.files(&peer("worker")).ca;
     check_refused(server.channel(Arc::new(client_config(&files).unwrap()))).await;
@@ -113,8 +113,7 @@ async fn where_certificates_are_optional_a_wrong_one_is_still_refused() {
     check_refused(server.channel(Arc::new(client_config(&wrong).unwrap()))).await;
 }
 
-/// Goal: whoever gets a channel that is connected knows who is there. Method: the server itself, another one
-/// in its place, one of another authority, and nobody.
+/// `connect` succeeds only for the expected server, and fails for another identity, another CA or no server.
 #[tokio::test]
 async fn a_connected_channel_leads_to_who_was_expected() {
     let (authority, stranger) = (Authority::new(), Authority::new());
@@ -140,7 +139,7 @@ async fn a_connected_channel_leads_to_who_was_expected() {
     }
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    // It takes connections and says nothing.
+    // The listener accepts connections but never responds.
     let options =
         ChannelOptions { connect_timeout: Duration::from_millis(50), ..ChannelOptions::standard() };
     let refused = connect(&address, "localhost", tls.clone(), &options).await;
@@ -189,8 +188,7 @@ async fn a_connection_that_never_speaks_is_closed() {
     assert_eq!(server.handshakes_failed(), 1);
 }
 
-/// Goal: one client cannot take more connections than there are, and gives them back. Method: a
-/// bound of one; the second is refused while the first lives, and let in some time after it is gone.
+/// With a limit of one, a second connection is rejected until the first has closed.
 #[tokio::test]
 async fn connections_are_bounded_and_given_back() {
     let authority = Authority::new();
@@ -235,14 +233,13 @@ async fn health_can_be_asked_without_tls_and_nothing_else_can() {
     health.set_part("unheard-of", false).await;
     let known = HealthClient::new(channel).check(part).await.unwrap();
     assert_eq!(known.into_inner().status, NOT_SERVING);
-    // Nor can metrics, where there are none.
+    // Without metrics, `/metrics` is not found.
     assert!(fetch(addr, "/metrics").await.starts_with("HTTP/1.1 404"));
     stop.cancel();
     tokio::time::timeout(LONG, task).await.unwrap().unwrap().unwrap();
 }
 
-/// Goal: a probe or balancer that knows HTTP only learns the same as one that knows gRPC. Method: each path while
-/// the process is starting, ready, and no longer ready; and paths that do not exist.
+/// The HTTP endpoints agree with the gRPC health service in every readiness state.
 #[tokio::test]
 async fn health_is_told_over_plain_http() {
     const SERVICES: &[&str] = &["a.B"];

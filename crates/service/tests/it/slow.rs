@@ -1,4 +1,4 @@
-//! Clients that stop halfway: each kind of waiting has an end, and others do not notice.
+//! Slow and stalled clients: every wait has a timeout, and other clients are unaffected.
 
 use std::sync::Arc;
 
@@ -22,26 +22,24 @@ use tonic::metadata::MetadataMap;
 use super::raw::*;
 use super::*;
 
-/// Short enough for a test, and long for a loopback connection.
+/// A timeout that is short for a test but ample for loopback.
 const SHORT: Duration = Duration::from_secs(1);
-/// What the large answer weighs.
 const LARGE_BYTES: usize = 1 << 20;
 
-/// How long a connection lives on which `send` is all that is ever said.
+/// How long the server keeps a connection that sends only `send`.
 async fn lives(server: &Running, tls: &Arc<ClientConfig>, send: &[u8]) -> Duration {
     let began = Instant::now();
     let mut stream = tls_to(server, tls).await;
     stream.write_all(send).await.unwrap();
     stream.flush().await.unwrap();
     let mut rest = Vec::new();
-    // Whether it ends well or not does not matter: it ends.
+    // A clean close and a reset are both fine.
     let _ = timeout(LONG, stream.read_to_end(&mut rest)).await.expect("it is closed");
     began.elapsed()
 }
 
-/// Goal: a few clients that are silent in the middle of the TLS handshake keep nobody out. Method: one
-/// handshake at a time; many clients stop before, in and after their first message, and one that does
-/// not is served long before their timeout.
+/// With one handshake permit, many clients stall before, within and after their ClientHello. Another is served long
+/// before they time out.
 #[tokio::test]
 async fn silence_in_a_handshake_keeps_nobody_out() {
     let limits =
@@ -53,7 +51,7 @@ async fn silence_in_a_handshake_keeps_nobody_out() {
         let mut hello = Vec::new();
         let mut session = rustls::ClientConnection::new(Arc::clone(&tls), name.clone()).unwrap();
         session.write_tls(&mut hello).unwrap();
-        // Two of them say all that is needed for the server to do its costly part.
+        // Two of them send a complete ClientHello, which takes a permit.
         let cuts = if round < 2 { vec![0, 3, 40, hello.len()] } else { vec![0, 3, 40] };
         for cut in cuts {
             let mut stream = TcpStream::connect(server.addr).await.unwrap();
@@ -65,7 +63,7 @@ async fn silence_in_a_handshake_keeps_nobody_out() {
     let options = ChannelOptions { connect_timeout: LONG, ..ChannelOptions::standard() };
     assert_eq!(check(server.channel_with(Arc::clone(&tls), &options)).await.unwrap(), SERVING);
     assert!(began.elapsed() < Duration::from_secs(5), "{:?}", began.elapsed());
-    assert_eq!(server.handshakes_failed(), 0, "the silent ones are still waited for");
+    assert_eq!(server.handshakes_failed(), 0, "the stalled handshakes have not timed out");
 }
 
 #[tokio::test]
@@ -78,14 +76,13 @@ async fn whoever_does_not_speak_http2_in_time_is_closed() {
         assert!(lives(&server, &tls, said).await < LONG / 2);
     }
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
-    // What is wrong is closed without waiting.
+    // Invalid input is closed immediately.
     lives(&server, &tls, b"GET / HTTP/1.1\r\nhost: here\r\n\r\n").await;
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
     assert_eq!(check(other).await.unwrap(), SERVING);
 }
 
-/// Who is silent in the middle of a frame or of headers cannot answer a ping, for nothing may come in
-/// between; who has said nothing but the preface does not.
+/// Clients that stall after the preface, or within a frame or header block, do not acknowledge keepalive pings.
 #[tokio::test]
 async fn whoever_does_not_answer_is_closed() {
     let limits = ServerLimits {
@@ -111,8 +108,7 @@ async fn whoever_does_not_answer_is_closed() {
     assert_eq!(check(other).await.unwrap(), SERVING);
 }
 
-/// Goal: connections nobody uses are given back; those on which an answer may still come are not.
-/// Method: both answer the server's pings. The watch is the older of the two.
+/// Both connections acknowledge pings. The older one has an open watch and must survive.
 #[tokio::test]
 async fn whoever_is_idle_is_closed_and_whoever_watches_is_not() {
     let limits = ServerLimits { idle_timeout: SHORT, ..ServerLimits::standard() };
@@ -129,8 +125,7 @@ async fn whoever_is_idle_is_closed_and_whoever_watches_is_not() {
 
     server.health.set_not_serving().await;
     assert_eq!(watch.next().await.unwrap().unwrap().status, NOT_SERVING);
-    // A channel that lost its connection makes another; only a call that meets the end itself fails, and
-    // may be made again.
+    // A channel reconnects after an idle close. Only a call that races with the close fails, and it is retryable.
     let channel = server.channel(Arc::clone(&tls));
     while server.stats.connections_ready.load(Ordering::Relaxed) < 4 {
         match check(channel.clone()).await {
@@ -150,7 +145,7 @@ async fn whoever_is_idle_is_closed_and_whoever_watches_is_not() {
     }
 }
 
-/// A connection of the library's, without a library's manners.
+/// A bare `h2` connection with manual flow control.
 struct H2 {
     requests: SendRequest<Bytes>,
     connection: tokio::task::JoinHandle<Result<(), h2::Error>>,
@@ -180,10 +175,10 @@ async fn call_of(
 ) -> Result<http::Response<h2::RecvStream>, h2::Error> {
     let mut ready = requests.clone().ready().await?;
     let (answer, _) = ready.send_request(to(path).body(()).unwrap(), true)?;
-    timeout(LONG, answer).await.expect("it answers")
+    timeout(LONG, answer).await.expect("the server responds in time")
 }
 
-/// A server with an answer of `LARGE_BYTES` for which it has room once, and a place that takes all.
+/// A server whose `/large` response holds a single permit, with routes that consume a body or never respond.
 async fn with_large(limits: ServerLimits) -> (Running, Arc<ClientConfig>, Arc<Semaphore>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
@@ -214,8 +209,8 @@ async fn with_large(limits: ServerLimits) -> (Running, Arc<ClientConfig>, Arc<Se
     (Running::start_with(tls, limits, add).await, client, room)
 }
 
-/// Goal: an answer that is not taken is not kept for ever, and what it holds comes back. Method: the
-/// client answers pings and takes the head, and never opens its window.
+/// The client acknowledges pings but never opens its window. The server closes the connection and releases the
+/// response's permit.
 #[tokio::test]
 async fn whoever_leaves_an_answer_lying_is_closed() {
     let limits = ServerLimits { answer_stall_timeout: SHORT, ..ServerLimits::standard() };
@@ -225,18 +220,17 @@ async fn whoever_leaves_an_answer_lying_is_closed() {
         let mut slow = h2_to(&server, &tls, window).await;
         let answer = call_of(&mut slow.requests, "/large").await.unwrap();
         assert_eq!(answer.status(), 200);
-        assert_eq!(room.available_permits(), 0, "window {window}: the answer holds its room");
+        assert_eq!(room.available_permits(), 0, "window {window}: the response holds its permit");
         assert_eq!(check(other.clone()).await.unwrap(), SERVING);
         let closed = timeout(LONG, slow.connection).await.expect("it is closed").unwrap();
         drop((closed, answer));
-        drop(timeout(LONG, room.acquire()).await.expect("the room comes back").unwrap());
+        drop(timeout(LONG, room.acquire()).await.expect("the permit is released").unwrap());
         assert_eq!(check(other.clone()).await.unwrap(), SERVING);
     }
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 3);
 }
 
-/// As long as bytes flow, an answer may take longer than the stall timeout; and its room comes back
-/// with its last bytes, not before.
+/// A response may outlast the stall timeout while bytes flow. Its permit is held until the end.
 #[tokio::test]
 async fn whoever_takes_an_answer_slowly_gets_it() {
     let limits = ServerLimits { answer_stall_timeout: SHORT, ..ServerLimits::standard() };
@@ -251,18 +245,17 @@ async fn whoever_takes_an_answer_slowly_gets_it() {
         if taken <= LARGE_BYTES / 2 {
             assert_eq!(room.available_permits(), 0);
         }
-        // Less than the limit for each part, and many limits in all.
+        // Each pause is below the timeout, but their total is far above it.
         tokio::time::sleep(SHORT / 8).await;
         body.flow_control().release_capacity(part).unwrap();
     }
     assert_eq!(taken, LARGE_BYTES);
     assert!(began.elapsed() > SHORT * 2, "{:?}", began.elapsed());
-    drop(timeout(LONG, room.acquire()).await.expect("the room comes back").unwrap());
+    drop(timeout(LONG, room.acquire()).await.expect("the permit is released").unwrap());
     assert_eq!(server.stats.connections_stuck.load(Ordering::Relaxed), 0);
 }
 
-/// Goal: half a message is not waited for for ever. Method: the head of a message that never ends, on
-/// a connection that answers pings; a call beside it on the same connection is not disturbed.
+/// An incomplete message times out without affecting other calls on the connection.
 #[tokio::test]
 async fn whoever_stops_within_a_message_is_told_so() {
     let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
@@ -272,7 +265,7 @@ async fn whoever_stops_within_a_message_is_told_so() {
     for said in [&[][..], &[0, 0, 0], &[0, 0, 0, 0, 9, 1, 1]] {
         let (answer, mut body) = client.requests.send_request(request.clone(), false).unwrap();
         body.send_data(Bytes::copy_from_slice(said), false).unwrap();
-        let answer = timeout(LONG, answer).await.expect("it answers").unwrap();
+        let answer = timeout(LONG, answer).await.expect("the server responds in time").unwrap();
         let status = Status::from_header_map(answer.headers()).unwrap();
         assert_eq!(status.code(), Code::DeadlineExceeded, "{said:?}: {status:?}");
         assert_eq!(reason_of(&status).unwrap().code, "TOO_SLOW");
@@ -281,10 +274,10 @@ async fn whoever_stops_within_a_message_is_told_so() {
     assert_eq!(call_of(&mut client.requests, "/unheard-of").await.unwrap().status(), 200);
 }
 
-/// How long the client of `/collect` may be silent between messages: many times as long as within one.
+/// The pause allowed between messages to `/collect`: far longer than within one.
 const PAUSE_MAX: Duration = Duration::from_secs(6);
 
-/// Takes a stream of messages whose client may pause; says how many bytes came, or why it ended.
+/// Consumes a stream that allows pauses. Returns the byte count or the error.
 async fn collect(request: http::Request<Body>) -> String {
     let (head, body) = request.into_parts();
     let request = tonic::Request::from_parts(MetadataMap::new(), head.extensions, ());
@@ -299,9 +292,7 @@ async fn collect(request: http::Request<Body>) -> String {
     }
 }
 
-/// Goal: a client whose source pauses is waited for between messages, and not within one. Method: a stream
-/// pauses for longer than a message may, before, between and after whole messages; others stop, or dribble, in the
-/// middle of the second message, or never go on at all.
+/// One stream pauses between messages, one trickles within a message, and one exceeds the allowed pause.
 #[tokio::test]
 async fn pauses_are_allowed_between_messages_and_not_within() {
     let limits = ServerLimits { arrival_timeout: SHORT, ..ServerLimits::standard() };
@@ -326,7 +317,7 @@ async fn pauses_are_allowed_between_messages_and_not_within() {
     body.send_data(message.clone(), false).unwrap();
     let dribble = async {
         for byte in 0..message.len() - 1 {
-            // It may have been refused by now.
+            // The call may already have been rejected.
             let _ = body.send_data(message.slice(byte..=byte), false);
             tokio::time::sleep(SHORT / 4).await;
         }
@@ -345,8 +336,7 @@ async fn pauses_are_allowed_between_messages_and_not_within() {
     assert!(began.elapsed() >= PAUSE_MAX, "{:?}", began.elapsed());
 }
 
-/// Goal: whole messages of a stream do not count as unfinished, however many they are. Method: many times the
-/// bound of a connection goes through one stream.
+/// Sends many times the connection's buffer limit through one stream.
 #[tokio::test]
 async fn what_has_arrived_of_a_stream_is_not_unfinished() {
     const MESSAGE: usize = 400 << 10;
@@ -367,8 +357,8 @@ async fn what_has_arrived_of_a_stream_is_not_unfinished() {
     assert_eq!(told(answer).await, (20 * message.len()).to_string());
 }
 
-/// Goal: a call that is not answered in time gets `DeadlineExceeded`, always. Method: many calls at once with the
-/// deadline of the client, to a handler that never answers; and one with the server's own limit.
+/// Calls to a handler that never responds always get `DeadlineExceeded`, from the client's deadline or the server's
+/// limit.
 #[tokio::test]
 async fn what_is_not_answered_by_its_deadline_is_told_so() {
     let limits = ServerLimits { request_timeout: Some(LONG / 10), ..ServerLimits::standard() };
@@ -391,14 +381,12 @@ async fn what_is_not_answered_by_its_deadline_is_told_so() {
     drop(client.requests);
 }
 
-/// Goal: messages that are begun and not ended take a bounded amount of memory, on one connection and
-/// on all. Method: halves of messages up to the bound and one more; it is refused with a hint, and
-/// room comes back with the others.
+/// Incomplete messages are limited per connection and in total. One too many is rejected, and the space is released
+/// afterwards.
 #[tokio::test]
 async fn unfinished_messages_are_bounded() {
     const HALF: usize = 400 << 10;
-    // The bounds of a connection and of all, and how many messages are begun on each connection: one
-    // more than there is room for.
+    // The per-connection limit, the total limit, and the messages started on each connection: one more than fits.
     for (of_one, of_all, begun) in
         [(2 * HALF, 9 * HALF, &[3][..]), (9 * HALF, 2 * HALF, &[3]), (2 * HALF, 3 * HALF, &[2, 2])]
     {
@@ -420,16 +408,16 @@ async fn unfinished_messages_are_bounded() {
             }
             clients.push(client);
         }
-        let refused = timeout(LONG, answers.next()).await.expect("one is too much").unwrap();
+        let refused = timeout(LONG, answers.next()).await.expect("one message exceeds the limit").unwrap();
         assert!(refused.contains("receiving too many requests"), "{refused}");
         for body in &mut bodies {
-            // The refused one does not listen any more.
+            // The rejected stream is already closed.
             let _ = body.send_data(Bytes::new(), true);
         }
         while let Some(told) = timeout(LONG, answers.next()).await.unwrap() {
             assert_eq!(told, HALF.to_string());
         }
-        // All is given back.
+        // All buffer space has been released.
         let (answer, mut body) = begin(&mut clients[0]).await;
         body.send_data(Bytes::from(vec![1; 2 * HALF]), true).unwrap();
         assert_eq!(told(answer).await, (2 * HALF).to_string());

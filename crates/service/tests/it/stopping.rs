@@ -1,4 +1,4 @@
-//! Stopping a server: what is under way ends, and what never ends is cut off.
+//! Graceful shutdown: requests in flight finish, and endless ones are cut off.
 
 use std::error::Error;
 
@@ -27,8 +27,7 @@ async fn an_idle_server_stops_at_once_and_leaves_its_port() {
     TcpListener::bind(server.addr).await.unwrap();
 }
 
-/// Goal: a stream that never ends cannot keep a process from stopping. Method: an open watch on
-/// health; the server is told to stop, and the stream breaks with something worth trying again.
+/// An open watch is cut off after the drain timeout, with a retryable error.
 #[tokio::test]
 async fn a_stream_that_never_ends_is_cut_off() {
     let (server, channel) = start(Duration::from_millis(50)).await;
@@ -66,7 +65,7 @@ async fn dropping_the_server_closes_its_connections() {
     assert!(is_retryable(&broken), "{broken:?}");
 }
 
-/// Many clients at once, each with a connection of its own: nobody is lost in the handshakes.
+/// Many simultaneous connections all get through a small handshake limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rush_of_connections_is_served() {
     let authority = Authority::new();

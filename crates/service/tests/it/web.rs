@@ -1,4 +1,4 @@
-//! Browsers: gRPC-Web over both versions of HTTP, and which pages get leave to call.
+//! gRPC-Web over HTTP/1.1 and HTTP/2, and CORS.
 
 use std::sync::Arc;
 
@@ -15,10 +15,10 @@ use super::*;
 const PAGE: &str = "https://files.example.org";
 const OTHER_PAGE: &str = "https://elsewhere.example.org";
 const CHECK: &str = "/grpc.health.v1.Health/Check";
-/// An empty message, and that of a health check that goes well, in their frames.
+/// Framed messages: an empty request, and a `SERVING` response.
 const ASKED: [u8; 5] = [0; 5];
 const SERVED: [u8; 7] = [0, 0, 0, 0, 2, 8, 1];
-/// The flag of a frame that has trailers in it, as gRPC-Web sends them.
+/// The flag of a gRPC-Web trailers frame.
 const TRAILERS: u8 = 0x80;
 
 #[derive(Clone, Copy, Debug)]
@@ -27,7 +27,7 @@ enum Http {
     Two,
 }
 
-/// A server for pages of these origins, and the TLS of its clients.
+/// Starts a server that allows these origins. Also returns a client configuration.
 async fn open_to(origins: &[&str]) -> (Running, Arc<ClientConfig>) {
     let authority = Authority::new();
     let tls = authority.tls(&peer("keeper"), ClientAuth::None);
@@ -37,7 +37,7 @@ async fn open_to(origins: &[&str]) -> (Running, Arc<ClientConfig>) {
     (Running::start_server(server, |routes| routes).await, client)
 }
 
-/// What a browser gets for a request.
+/// Sends a request as a browser would.
 async fn sent(
     server: &Running,
     tls: &Arc<ClientConfig>,
@@ -50,7 +50,7 @@ async fn sent(
             Http::Two => by_http2(server, tls, request).await,
         }
     };
-    timeout(LONG, answer).await.expect("it answers")
+    timeout(LONG, answer).await.expect("the server responds in time")
 }
 
 async fn by_http2(
@@ -138,7 +138,7 @@ fn request(method: &str, path: &str, page: &str, more: &[(&str, &str)]) -> Reque
     request.body(body).unwrap()
 }
 
-/// What a browser asks before a page's first call.
+/// A CORS preflight request.
 fn question(page: &str) -> Request<Bytes> {
     let asked = [
         ("access-control-request-method", "POST"),
@@ -156,7 +156,7 @@ fn header<'a>(answer: &'a Response<Bytes>, name: &str) -> Option<&'a str> {
     answer.headers().get(name).map(|value| value.to_str().unwrap())
 }
 
-/// Goal: a page of an origin that is named calls, and can read its answer and why it was refused.
+/// An allowed origin can call, and can read both responses and error statuses.
 #[tokio::test]
 async fn pages_of_named_origins_call() {
     let (server, tls) = open_to(&["http://localhost:5173", PAGE]).await;
@@ -181,7 +181,7 @@ async fn pages_of_named_origins_call() {
         let readable = header(&refused, "access-control-expose-headers").unwrap();
         assert!(readable.contains("grpc-status") && readable.contains("grpc-status-details-bin"));
     }
-    assert_eq!(check(server.channel(tls)).await.unwrap(), SERVING, "gRPC itself goes on");
+    assert_eq!(check(server.channel(tls)).await.unwrap(), SERVING, "plain gRPC still works");
 }
 
 #[tokio::test]
@@ -193,7 +193,7 @@ async fn pages_of_other_origins_get_no_leave() {
     }
 }
 
-/// Goal: who has not asked for it has a server that speaks gRPC over HTTP/2, and nothing else.
+/// Without origins, the server speaks only gRPC over HTTP/2.
 #[tokio::test]
 async fn without_an_origin_nothing_is_for_browsers() {
     let (server, tls) = open_to(&[]).await;

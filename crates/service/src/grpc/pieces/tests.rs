@@ -38,7 +38,7 @@ async fn a_request_leaves_as_its_pieces_without_a_copy() {
     let (data, trailers) = frames_of(request.into_body()).await;
     is_the_message(&data);
     assert!(data.iter().any(|piece| piece.as_ptr() == large));
-    assert!(trailers.is_none(), "a request has none");
+    assert!(trailers.is_none(), "requests have no trailers");
 }
 
 #[tokio::test]

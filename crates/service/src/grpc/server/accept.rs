@@ -1,4 +1,4 @@
-//! Taking connections: places for all and for each address, and handshakes that hold up nobody.
+//! The accept loop: global and per-address connection limits, and bounded concurrent TLS handshakes.
 
 use std::collections::HashMap;
 use std::future::Future;
@@ -24,14 +24,14 @@ use crate::grpc::caller::network_of;
 use crate::grpc::pace::{Traffic, Unfinished};
 use crate::tls::LiveTls;
 
-/// How long a handshake may keep others waiting. A client that is slower goes on without its turn.
+/// How long a handshake may hold a permit. A slower one continues without it.
 const HANDSHAKE_TURN_MAX: Duration = Duration::from_millis(500);
-/// HTTP/1.1, after HTTP/2 in the order of what is preferred.
+/// The ALPN ID of HTTP/1.1, offered after HTTP/2.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
-/// After the system refuses to accept (no descriptors left), we wait instead of spinning.
+/// The delay after `accept` fails, typically for lack of file descriptors, to avoid spinning.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// How many connections each address has.
+/// The number of connections per address.
 #[derive(Default)]
 pub(super) struct Addresses(pub(super) Mutex<HashMap<IpAddr, usize>>);
 
@@ -41,7 +41,7 @@ impl Addresses {
         let from = network_of(from);
         let mut counts = self.0.lock();
         let count = counts.entry(from).or_default();
-        // An entry that was just made has room: a bound of none would let nobody in.
+        // Treat a limit of zero as one, so that a new entry always admits its connection.
         if *count >= max.max(1) {
             return None;
         }
@@ -50,7 +50,7 @@ impl Addresses {
     }
 }
 
-/// A connection that counts for its address until it is dropped.
+/// Counts a connection against its address until dropped.
 pub(super) struct AddressSeat {
     pub(super) addresses: Arc<Addresses>,
     pub(super) from: IpAddr,
@@ -68,13 +68,13 @@ impl Drop for AddressSeat {
     }
 }
 
-/// What a connection has while it lives.
+/// A connection's share of the global and per-address limits.
 pub(super) struct Seat {
     _of_all: OwnedSemaphorePermit,
     _of_address: AddressSeat,
 }
 
-/// Where connections come in.
+/// Accepts connections and performs their handshakes.
 pub(super) struct ConnectionAcceptor {
     pub(super) tls: Arc<LiveTls>,
     /// Whether clients may choose HTTP/1.1, as browsers behind some proxies do.
@@ -90,9 +90,9 @@ pub(super) struct ConnectionAcceptor {
 }
 
 impl ConnectionAcceptor {
-    /// Ends with the listener closed and the unfinished handshakes dropped.
+    /// Accepts connections until `shutdown`, then closes the listener and aborts pending handshakes.
     pub(super) async fn accept_until(self, listener: TcpListener, shutdown: &CancellationToken) {
-        // Never more tasks than connections: each holds a seat.
+        // Bounded by the connection limit: each task holds a permit.
         let mut handshakes = JoinSet::new();
         loop {
             let accepted = tokio::select! {
@@ -109,7 +109,7 @@ impl ConnectionAcceptor {
                 }
             };
             let Some(seat) = self.seat(from.ip()) else {
-                // Closing it tells the client at once; a queue would tell it after its timeout.
+                // Close instead of queueing, so that the client fails fast.
                 self.stats.connections_refused.fetch_add(1, Ordering::Relaxed);
                 continue;
             };
@@ -123,7 +123,7 @@ impl ConnectionAcceptor {
         Some(Seat { _of_all: of_all, _of_address: of_address })
     }
 
-    /// Makes an accepted connection ready and hands it on.
+    /// Performs the handshake and passes the connection to tonic.
     fn shake_hands(
         &self,
         stream: TcpStream,
@@ -140,10 +140,10 @@ impl ConnectionAcceptor {
                 Ok(stream) => {
                     stats.connections_ready.fetch_add(1, Ordering::Relaxed);
                     let served = ServedStream::new(stream, seat, closing, traffic, ready_by, stats);
-                    // Nobody takes it if tonic has already stopped.
+                    // The send fails if tonic has already stopped.
                     let _ = ready.send(Ok(served)).await;
                 }
-                // Anybody can cause this, so it must not fill the log.
+                // Any remote host can cause this, so log it only at debug level.
                 Err(error) => {
                     stats.handshakes_failed.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(%error, "a handshake failed");
@@ -153,8 +153,8 @@ impl ConnectionAcceptor {
     }
 }
 
-/// The TLS handshake. Nobody gets a turn who has not said anything, and nobody keeps it by falling
-/// silent: a few clients that do so would otherwise keep out all others.
+/// The TLS handshake. A permit is taken only after the ClientHello and is held for a bounded time, so that a few
+/// stalled clients cannot block all others.
 async fn shake_hands(
     stream: TcpStream,
     tls: &LiveTls,
@@ -163,7 +163,7 @@ async fn shake_hands(
 ) -> io::Result<TlsStream<TcpStream>> {
     stream.set_nodelay(true)?;
     let greeted = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-    // The semaphore is never closed; if it were, the handshake would just not be bounded.
+    // The semaphore is never closed; if it were, handshakes would merely be unbounded.
     let turn = handshakes.acquire().await;
     let mut config = tls.server();
     if for_web {

@@ -1,54 +1,53 @@
-//! What callers cannot take from others: the bounds of a server.
+//! Server resource limits and timeouts, which keep one client from starving the others.
 
 use std::time::Duration;
 
 use super::CONNECTION_WINDOW_BYTES;
 
-/// The bounds of a server. [`ServerLimits::standard`] is where to begin.
+/// Server limits. Start from [`ServerLimits::standard`].
 #[derive(Clone, Copy, Debug)]
 pub struct ServerLimits {
-    /// Connections at a time; further ones are closed at once. A server takes no more than half of the
-    /// descriptors its process may have: the other half belongs to its files.
+    /// Maximum concurrent connections; further ones are closed immediately. Each server is also capped at a quarter of
+    /// the process's file descriptor limit.
     pub connections_max: usize,
-    /// Connections at a time from one address (of IPv6: one network of 64 bits), so that one caller
-    /// cannot keep all others out. Callers behind one proxy count as one.
+    /// Maximum concurrent connections per IPv4 address or IPv6 /64. Callers behind one proxy count as one.
     pub connections_per_address_max: usize,
-    /// Handshakes at a time; further ones wait, within their own timeout. A handshake costs about a
-    /// millisecond of a core. Who has not yet said anything is not shaking hands.
+    /// Maximum concurrent handshakes; further ones wait, within their timeout. Each costs about a millisecond of CPU.
+    /// Connections that have sent nothing do not count.
     pub handshakes_max: usize,
-    /// How long a connection may take to become ready, its first HTTP/2 bytes included.
+    /// Timeout for the TLS handshake and the HTTP/2 preface together.
     pub handshake_timeout: Duration,
-    /// A connection that says nothing is asked this often whether it is there.
+    /// The keepalive ping interval.
     pub keepalive_every: Duration,
-    /// How long the answer may take.
+    /// Timeout for a ping's acknowledgement.
     pub keepalive_timeout: Duration,
-    /// How long a connection is kept on which no request is under way.
+    /// How long a connection without requests in flight stays open.
     pub idle_timeout: Duration,
-    /// How long a client that is in the middle of a message may send next to nothing of it.
+    /// How long a client may stall while sending a message.
     pub arrival_timeout: Duration,
-    /// How long a client may leave an answer lying and take next to nothing at all.
+    /// How long a client may stall while reading a response.
     pub answer_stall_timeout: Duration,
-    /// How long a client may take for one part of an answer, however busily.
+    /// The longest a client may take to read one response frame, even if it is making progress.
     pub answer_timeout: Duration,
-    /// Bytes of messages that are not whole yet, on all connections together.
+    /// Maximum bytes of incomplete messages across all connections.
     pub unfinished_bytes_max: usize,
-    /// Bytes of messages that are not whole yet, on one connection.
+    /// Maximum bytes of incomplete messages per connection.
     pub unfinished_bytes_per_connection_max: usize,
-    /// Bytes that may come on a connection without any request getting on: floods of small frames. It
-    /// has to be larger than [`CONNECTION_WINDOW_BYTES`], which may come before a request is looked at.
+    /// Maximum bytes received on a connection without progress on any request, which stops floods of small frames. Must
+    /// exceed [`CONNECTION_WINDOW_BYTES`], which can arrive before a request is polled.
     pub useless_bytes_max: usize,
-    /// Requests at a time on one connection; the client waits with further ones.
+    /// Maximum concurrent requests per connection; the client queues the rest.
     pub requests_per_connection_max: u32,
-    /// How long a request may take until its answer begins; a client may ask for less.
+    /// Timeout until a response starts. A client may request a shorter one.
     pub request_timeout: Option<Duration>,
-    /// How old a connection may become, so that changed certificates take effect.
+    /// Maximum connection age, so that new certificates take effect.
     pub connection_age_max: Option<Duration>,
-    /// How long requests that are under way at shutdown may take to end.
+    /// How long requests in flight may continue at shutdown.
     pub drain_timeout: Duration,
 }
 
 impl ServerLimits {
-    /// Bounds for a server of a few hundred clients.
+    /// Defaults for a server with a few hundred clients.
     pub const fn standard() -> Self {
         Self {
             connections_max: 4096,

@@ -1,4 +1,4 @@
-//! A connection that is served: it ends when the server closes, or when it does not get on.
+//! A served connection, which closes on server shutdown or when it is idle or stalled.
 
 use std::io;
 use std::pin::Pin;
@@ -18,22 +18,22 @@ use super::{ConnectionInfo, ServerStats};
 use crate::grpc::pace::{Traffic, Verdict};
 use crate::tls::process_id::process_of_certificate;
 
-/// What a client says first of all, in bytes (RFC 9113, section 3.4).
+/// Size of the HTTP/2 client preface (RFC 9113, section 3.4).
 const PREFACE_BYTES: usize = 24;
 
-/// A ready connection. It counts as a connection until it is dropped, and fails once the server is
-/// closing or it does not get on.
+/// An established connection. It holds its permit until dropped, and fails once the server is closing or the client
+/// stalls.
 pub(super) struct ServedStream {
     pub(super) stream: TlsStream<TcpStream>,
     pub(super) info: ConnectionInfo,
     pub(super) closing: Pin<Box<WaitForCancellationFutureOwned>>,
-    /// How many bytes are to come until the client has said that it speaks HTTP/2.
+    /// Bytes of the HTTP/2 preface still to arrive.
     preface_left: usize,
-    /// When they are due.
+    /// The deadline for the preface.
     preface_by: Instant,
-    /// When it is judged next.
+    /// The timer of the next progress check.
     judged_next: Pin<Box<Sleep>>,
-    /// It is not used any more, and has ended as if the client had ended it.
+    /// Closed as idle: reads return end of file.
     ended: bool,
     /// Why it failed, if it did.
     failed: Option<&'static str>,
@@ -66,7 +66,7 @@ impl ServedStream {
         }
     }
 
-    /// The stream, unless it is to be closed. Registers for being told so.
+    /// Returns the stream unless the connection must close. Registers the waker for shutdown and the next check.
     fn open(&mut self, cx: &mut Context<'_>) -> io::Result<Pin<&mut TlsStream<TcpStream>>> {
         if self.closing.as_mut().poll(cx).is_ready() {
             return Err(io::Error::new(
@@ -80,7 +80,7 @@ impl ServedStream {
         while !self.ended && self.judged_next.as_mut().poll(cx).is_ready() {
             let now = Instant::now();
             if self.preface_left > 0 && now >= self.preface_by {
-                return Err(self.stuck("it does not speak HTTP/2"));
+                return Err(self.stuck("no HTTP/2 preface was received"));
             }
             match self.info.traffic.verdict() {
                 Verdict::GoOn => {}
@@ -88,8 +88,8 @@ impl ServedStream {
                     self.stats.connections_idle.fetch_add(1, Ordering::Relaxed);
                     self.ended = true;
                 }
-                Verdict::Stalled => return Err(self.stuck("its client leaves answers lying")),
-                Verdict::Useless => return Err(self.stuck("its frames lead to nothing")),
+                Verdict::Stalled => return Err(self.stuck("the client is not reading its responses")),
+                Verdict::Useless => return Err(self.stuck("the client sends frames without making progress")),
             }
             let next = now + self.info.traffic.judge_every();
             let due = if self.preface_left > 0 { next.min(self.preface_by) } else { next };
@@ -105,7 +105,7 @@ impl ServedStream {
         written
     }
 
-    /// Fails the connection, for good.
+    /// Fails the connection permanently.
     fn stuck(&mut self, why: &'static str) -> io::Error {
         self.failed = Some(why);
         self.stats.connections_stuck.fetch_add(1, Ordering::Relaxed);
@@ -137,7 +137,7 @@ impl AsyncRead for ServedStream {
         let bytes = buffer.filled().len() - before;
         self.preface_left = self.preface_left.saturating_sub(bytes);
         if self.info.traffic.received(bytes) == Verdict::Useless {
-            return Poll::Ready(Err(self.stuck("its frames lead to nothing")));
+            return Poll::Ready(Err(self.stuck("the client sends frames without making progress")));
         }
         read
     }

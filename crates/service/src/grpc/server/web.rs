@@ -1,5 +1,5 @@
-//! Browsers: they cannot send gRPC as it is, so they send gRPC-Web, which is translated here. Only pages of the named
-//! origins get leave; a browser asks for it before it calls, and keeps an answer from a page that has none.
+//! CORS for gRPC-Web, which browsers use instead of gRPC. Only pages from the configured origins may call the server
+//! and read its responses.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method, Uri};
 use tower_http::cors::{AllowHeaders, CorsLayer};
 
-/// How long a browser may keep in mind what it is allowed, so that not each call costs a question before it.
+/// How long browsers may cache a preflight response.
 const LEAVE_MAX: Duration = Duration::from_secs(60 * 60);
-/// Headers of an answer that a page may read: where a call was refused at once, they hold all that was said.
+/// Response headers exposed to pages. They carry the status of a call that is rejected immediately.
 const READABLE: [HeaderName; 4] = [
     HeaderName::from_static("grpc-status"),
     HeaderName::from_static("grpc-message"),
@@ -17,11 +17,11 @@ const READABLE: [HeaderName; 4] = [
     HeaderName::from_static("grpc-retry-pushback-ms"),
 ];
 
-/// Where a page comes from, as browsers say it: `https://files.example.org`, with a port where it is not the usual one.
+/// A web origin, such as `https://files.example.org`. It includes the port unless that is the default.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin(HeaderValue);
 
-/// What it takes to be an [`Origin`].
+/// The text is not a valid [`Origin`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid origin: expected scheme://host[:port], without a path or a default port")]
 pub struct NoOrigin;
@@ -29,7 +29,7 @@ pub struct NoOrigin;
 impl FromStr for Origin {
     type Err = NoOrigin;
 
-    /// Takes the one spelling that browsers use: any other would never be equal to theirs, and nobody would know why.
+    /// Accepts only the canonical form that browsers send; any other would silently never match.
     fn from_str(text: &str) -> Result<Self, NoOrigin> {
         let uri: Uri = text.parse().map_err(|_| NoOrigin)?;
         let (scheme, host) = uri.scheme_str().zip(uri.host()).ok_or(NoOrigin)?;
@@ -45,12 +45,12 @@ impl FromStr for Origin {
     }
 }
 
-/// Tells browsers which pages may call, and what they may read.
+/// The CORS layer for these origins.
 pub(super) fn leave_for(origins: &[Origin]) -> CorsLayer {
     CorsLayer::new()
         .allow_origin(origins.iter().map(|origin| origin.0.clone()).collect::<Vec<_>>())
         .allow_methods([Method::POST])
-        // A call may have headers of any name, such as those of traces.
+        // Allow any request header, such as trace context.
         .allow_headers(AllowHeaders::mirror_request())
         .expose_headers(READABLE)
         .max_age(LEAVE_MAX)

@@ -1,4 +1,4 @@
-//! An answer in parts: how the call went is known only when the last part has left.
+//! Observes a streamed response, whose status is known only at its end.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::Call;
 
-/// The answer of a call that ends with it. One that is dropped before its end was given up.
+/// A response body that ends its call when it finishes. Dropping it early counts as cancellation.
 pub(super) struct Watched {
     body: Body,
     call: Call,

@@ -24,7 +24,7 @@ fn request(path: &str) -> http::request::Builder {
         .header("user-agent", "tool/1.2")
 }
 
-/// Runs `calls` against a service and gives the lines of the audit log, and the metrics.
+/// Runs `calls` against an observed service. Returns the audit log's lines and the metrics text.
 async fn watched<F: Future<Output = ()>>(
     calls: impl FnOnce(
         Watched<tower::util::BoxCloneService<Request<Body>, Response<Body>, Infallible>>,
@@ -113,7 +113,6 @@ async fn each_call_is_counted_and_written_down_with_its_reason() {
     assert!(text.contains(good), "{text}");
 }
 
-/// Goal: a call whose client went away, and one that was not answered in time, are told apart, and neither is missing.
 #[tokio::test]
 async fn what_is_given_up_counts_as_well() {
     let (lines, text) = watched(async |service| {
@@ -137,8 +136,7 @@ async fn what_is_given_up_counts_as_well() {
     assert!(text.contains("grpc_server_in_flight 0"));
 }
 
-/// Goal: a stream that breaks half-way is no success. Method: one that is read to its end, where it says what went wrong,
-/// and one whose client stops reading.
+/// One stream is read to its error trailer, and the client drops another. Neither is a success.
 #[tokio::test]
 async fn a_stream_counts_when_it_ends() {
     let (lines, _) = watched(async |service| {

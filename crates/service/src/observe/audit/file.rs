@@ -1,7 +1,7 @@
-//! The file that a process writes its own audit log to.
+//! The local audit log file, with rotation by size.
 //!
-//! It is always the one that the path names: when others have moved, removed or emptied it, as `logrotate` does, that is
-//! noticed at the next [`Writer::flush`].
+//! If another program such as `logrotate` moves, removes or truncates the file, the next [`Writer::flush`] notices and
+//! reopens the path.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -11,14 +11,14 @@ use std::path::{Path, PathBuf};
 
 use prometheus::IntCounter;
 
-/// A file that has grown to this is set aside and a new one begun.
+/// The size at which the file is rotated.
 pub(super) const FILE_BYTES_MAX: u64 = 64 << 20;
-/// How many files that were set aside are kept.
+/// The number of rotated files to keep.
 const FILES_KEPT: u32 = 8;
-/// The path that stands for this process's standard output, whatever that is: nothing is set aside there.
+/// Selects standard output, which is never rotated.
 const STDOUT: &str = "/dev/stdout";
 
-/// Writes lines to a file, and never ends for one that cannot be written.
+/// Appends lines to a file. Write errors are counted and never fatal.
 #[derive(Debug)]
 pub(super) struct Writer {
     path: PathBuf,
@@ -27,13 +27,13 @@ pub(super) struct Writer {
     file_bytes_max: u64,
     lost: IntCounter,
     failing: bool,
-    /// The path names another file than this one, which cannot be opened.
+    /// The file was rotated externally, and reopening the path failed.
     astray: bool,
 }
 
 impl Writer {
     pub(super) fn open(path: &Path, file_bytes_max: u64, lost: IntCounter) -> io::Result<Self> {
-        // Opened by its path, a pipe that another user made would be refused.
+        // Duplicate the descriptor: opening the path would fail for a pipe that another user created.
         let (file, file_bytes_max) = if path == Path::new(STDOUT) {
             (File::from(io::stdout().as_fd().try_clone_to_owned()?), u64::MAX)
         } else {
@@ -45,13 +45,13 @@ impl Writer {
         Ok(Self { path, file, bytes, file_bytes_max, lost, failing: false, astray: false })
     }
 
-    /// Adds a line, without its end, or counts it as lost.
+    /// Appends a line, given without its newline, or counts it as lost.
     pub(super) fn write(&mut self, line: &[u8]) {
         let written = self.add(line);
         self.judge(written, 1);
     }
 
-    /// Gives what was written to the system, and goes on in the file that the path names by then.
+    /// Flushes the buffer, and reopens the path if the file was rotated externally.
     pub(super) fn flush(&mut self) {
         let flushed = self.file.flush();
         self.judge(flushed, 0);
@@ -60,7 +60,7 @@ impl Writer {
         }
         match self.follow() {
             Ok(()) => self.astray = false,
-            // The former file is still there, wherever it is now.
+            // Keep writing to the previous file, which is still open.
             Err(error) => {
                 if !self.astray {
                     tracing::error!(
@@ -79,7 +79,7 @@ impl Writer {
             Err(error) if error.kind() == io::ErrorKind::NotFound => None,
             named => Some(named?),
         };
-        // Somebody may have emptied it.
+        // The file may have been truncated.
         self.bytes = own.len();
         if named.is_some_and(|named| (named.dev(), named.ino()) == (own.dev(), own.ino())) {
             return Ok(());
@@ -101,7 +101,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Says that writing fails when it begins to, not at every event.
+    /// Counts lost events, and logs only the first of consecutive failures.
     fn judge(&mut self, done: io::Result<()>, events: u64) {
         match done {
             Ok(()) => self.failing = false,
@@ -115,7 +115,7 @@ impl Writer {
         }
     }
 
-    /// `audit.jsonl` becomes `audit.jsonl.1`, that one `.2`, and so on; the oldest goes.
+    /// Renames `audit.jsonl` to `audit.jsonl.1`, that one to `.2`, and so on. Drops the oldest.
     fn set_aside(&mut self) -> io::Result<()> {
         self.file.flush()?;
         let aside = |number: u32| {
@@ -130,7 +130,7 @@ impl Writer {
             }
         }
         match std::fs::rename(&self.path, aside(1)) {
-            // Somebody else has moved it a moment ago.
+            // Not found: another program has just moved it.
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
             _ => {}
         }
@@ -172,8 +172,7 @@ mod tests {
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
     }
 
-    /// Goal: no line is lost or split, whichever way others rotate the file. Method: it is moved, moved with a new one in its
-    /// place, emptied and removed, with a line before and after each.
+    /// No line is lost or split when the file is moved, replaced, truncated or removed.
     #[test]
     fn a_file_that_others_rotate_is_followed() {
         let dir = tempfile::tempdir().unwrap();
@@ -213,8 +212,7 @@ mod tests {
         assert_eq!(text(&path), "fifth\n");
     }
 
-    /// Goal: where no other file can be begun, nothing is lost and it is tried again. Method: the folder is moved away and
-    /// comes back.
+    /// If the path cannot be reopened, the old file stays in use and each flush retries.
     #[test]
     fn a_file_that_cannot_be_followed_is_kept() {
         let dir = tempfile::tempdir().unwrap();

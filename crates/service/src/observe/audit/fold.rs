@@ -1,4 +1,5 @@
-//! Equal events of a few seconds become one line with their number, so that a flood of refusals cannot push other lines out.
+//! Deduplication of audit events: identical events within a window become one line with a count, so that a flood of
+//! rejections cannot displace other lines.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -6,16 +7,16 @@ use std::time::{Duration, Instant};
 
 use super::{Decision, Event};
 
-/// For how long equal events are counted together.
+/// The deduplication window.
 pub(super) const WINDOW: Duration = Duration::from_secs(10);
-/// Kinds of events that are counted at a time; what is allowed beyond that has lines of its own.
+/// Maximum number of distinct events tracked. Further allowed events are logged individually.
 const KINDS_MAX: usize = 10_000;
-/// Refusals of one caller in a window after which only what was to be done, and why not, tells them apart.
+/// After this many rejections of one caller in a window, they are grouped by action and reason only.
 const OF_CALLER_MAX: u64 = 100;
-/// Refusals of all callers in a window after which only the reason does.
+/// After this many rejections in total in a window, they are grouped by reason only.
 const OF_ALL_MAX: u64 = 10_000;
 
-/// The events of a window by what makes them equal.
+/// The events of the current window, grouped by key.
 pub(super) struct Folding {
     since: Instant,
     hasher: RandomState,
@@ -24,7 +25,7 @@ pub(super) struct Folding {
     refusals_of_all: u64,
 }
 
-/// The latest event of a kind, and how many have not been told yet.
+/// The latest event of a group, and the number not yet logged.
 struct Folded {
     latest: Option<Event>,
     count: u64,
@@ -36,7 +37,7 @@ impl Folding {
         Self { since: now, hasher, kinds, refusals, refusals_of_all: 0 }
     }
 
-    /// Takes an event; gives it back if it is the first of its kind in this window.
+    /// Adds an event. Returns it if it is the first of its group in this window.
     pub(super) fn take(&mut self, event: Event) -> Option<Event> {
         let kind = self.kind(&event);
         match self.kinds.get_mut(&kind) {
@@ -46,7 +47,7 @@ impl Folding {
                 None
             }
             None => {
-                // Those of refusals have a bound by themselves.
+                // Rejection groups are already bounded by the coarser keys.
                 if self.kinds.len() < KINDS_MAX || event.decision != Decision::Allowed {
                     self.kinds.insert(kind, Folded { latest: None, count: 0 });
                 }
@@ -55,7 +56,7 @@ impl Folding {
         }
     }
 
-    /// What has been counted together, once the window is over.
+    /// Returns the aggregated events if the window has ended.
     pub(super) fn end(&mut self, now: Instant) -> Vec<Event> {
         if now.saturating_duration_since(self.since) < WINDOW {
             return Vec::new();
@@ -63,7 +64,7 @@ impl Folding {
         self.finish(now)
     }
 
-    /// The same at once.
+    /// Ends the window immediately.
     pub(super) fn finish(&mut self, now: Instant) -> Vec<Event> {
         self.since = now;
         self.refusals.clear();
@@ -73,7 +74,7 @@ impl Folding {
         counted
     }
 
-    /// What has been counted so far. The window continues, with its limits.
+    /// Returns the events aggregated so far. The window and its limits continue.
     pub(super) fn take_counted(&mut self) -> Vec<Event> {
         let kinds = self.kinds.values_mut().filter_map(|Folded { latest, count }| {
             let count = Some(std::mem::take(count)).filter(|count| *count > 1);
@@ -82,10 +83,10 @@ impl Folding {
         kinds.collect()
     }
 
-    /// Equal are events that differ in time and trace only.
+    /// The grouping key. It ignores time and trace.
     fn kind(&mut self, event: &Event) -> u64 {
         let Event { subject, decision, reason, user_agent, action, objects, .. } = event;
-        // Each connection has a port of its own.
+        // Ignore the port, which differs per connection.
         let from = event.from.as_deref().map(address_of);
         if *decision == Decision::Allowed {
             return self.hasher.hash_one((action, subject, from, user_agent, objects, reason));
@@ -130,8 +131,7 @@ mod tests {
         }
     }
 
-    /// Goal: a flood of refusals makes few lines and hides nobody else's. Method: many from a few callers, each about
-    /// something else, among them one event of somebody else.
+    /// A flood of distinct rejections produces few lines and does not hide another caller's event.
     #[test]
     fn a_flood_makes_few_lines() {
         let now = Instant::now();

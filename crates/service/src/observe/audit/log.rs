@@ -1,4 +1,4 @@
-//! From the call to the file and to the outbox: a bounded queue, and a thread that does everything else.
+//! The audit pipeline: a bounded queue, and a worker thread that writes events to the file and the outbox.
 
 use std::io;
 use std::path::Path;
@@ -19,52 +19,52 @@ use super::{Decision, Event, Objects, Subject};
 use crate::observe::metrics::code_name;
 use crate::observe::telemetry::spawn_thread;
 
-/// Events that wait to be written.
+/// The capacity of the event queue.
 const QUEUE_EVENTS: usize = 16 * 1024;
-/// What was written is given to the system at least this often.
+/// The longest interval between file flushes.
 const FLUSH_EVERY: Duration = Duration::from_millis(200);
-/// Further objects of an event go into lines of their own, so that a line has an end.
+/// Events with more objects are split, to bound the line length.
 const IDS_MAX: usize = 1000;
 
-/// Which events of a process count for the cluster's log.
+/// Which of a server's events are sent to the cluster's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Collect {
     /// None: the process belongs to no cluster yet.
     Nothing,
-    /// What it refuses itself: who has done something writes that down.
+    /// Only the calls that it rejects itself. The server that carries out a call logs it.
     Refusals,
-    /// Whatever it decides.
+    /// Every call that it decides.
     All,
 }
 
-/// Adds what a role knows of an event's objects. It runs beside calls, and may make several events of one.
+/// Enriches an event with the role's knowledge of its objects, and may split it. Runs on the audit thread.
 pub type Complete = Box<dyn FnMut(Event) -> Vec<Event> + Send>;
 
-/// What becomes of events.
+/// The destinations of events.
 pub(crate) struct Sinks {
     pub(crate) role: &'static str,
     pub(crate) complete: Option<Complete>,
     pub(crate) collect: Collect,
     pub(crate) outbox: Outbox,
     pub(crate) lost: IntCounter,
-    /// Objects by action and decision.
+    /// Counts objects by action and decision.
     pub(crate) operations: IntCounterVec,
 }
 
-/// The audit log of a process. Clones write to the same one. Dropping the last one waits until everything is written.
+/// A handle to the process's audit log. Dropping the last clone blocks until all events are written.
 #[derive(Clone, Debug)]
 pub struct AuditLog {
     queue: Arc<Queue>,
     outbox: Outbox,
     lost: IntCounter,
-    /// Those that were lost since the thread last looked.
+    /// Events dropped since the worker last checked.
     lost_lately: Arc<AtomicU64>,
 }
 
 #[derive(Debug)]
 enum Queued {
     Event(Box<Event>),
-    /// Answered when all earlier events are in the outbox.
+    /// Acknowledged when all earlier events are in the outbox.
     Flush(oneshot::Sender<()>),
 }
 
@@ -76,7 +76,7 @@ struct Queue {
 
 impl Drop for Queue {
     fn drop(&mut self) {
-        // Without a sender the writer finishes what is queued, and ends.
+        // Closing the channel makes the worker drain the queue and exit.
         drop(self.events.take());
         if let Some(writer) = self.writer.take() {
             let _ = writer.join();
@@ -85,7 +85,7 @@ impl Drop for Queue {
 }
 
 impl AuditLog {
-    /// Opens the file for adding to it, if there is one.
+    /// Starts the worker, which appends to `path` if given.
     pub(crate) fn start(path: Option<&Path>, sinks: Sinks) -> io::Result<Self> {
         let (lost, lost_lately) = (sinks.lost.clone(), Arc::<AtomicU64>::default());
         let file = path.map(|path| Writer::open(path, FILE_BYTES_MAX, lost.clone())).transpose()?;
@@ -123,7 +123,7 @@ impl AuditLog {
 }
 
 impl Event {
-    /// Something that happened in a process by itself, and not in a call.
+    /// An event that originates in the process instead of a call.
     pub fn of_process(role: &'static str, action: &str) -> Self {
         Self {
             time_ms: crate::clock::now_ms(),
@@ -157,7 +157,7 @@ impl Event {
         match collect {
             _ if self.part || self.is_routine && self.decision != Decision::Denied => false,
             Collect::Nothing => false,
-            // That another server was not to be reached is nothing that a caller has done.
+            // `Unavailable` means that another server was unreachable, which is not the caller's doing.
             Collect::Refusals => {
                 self.method.is_none()
                     || self.decision != Decision::Allowed
@@ -274,8 +274,7 @@ pub(super) mod tests {
         Sinks { role: "worker", complete: None, collect, outbox, lost, operations }
     }
 
-    /// Goal: an event is one line of JSON in the file and one for the cluster, with what there is to say and nothing else;
-    /// one with very many objects is several. Method: three events are written and read back.
+    /// Each event is one JSON line without empty fields, and an event with many objects is split.
     #[test]
     fn an_event_is_one_line_of_json() {
         let dir = tempfile::tempdir().unwrap();
@@ -306,7 +305,7 @@ pub(super) mod tests {
         }
         assert_eq!(lines[4]["ids"].as_array().unwrap().len(), 500);
         assert_eq!(operations.with_label_values(&["read", "allowed"]).get(), 2500);
-        // What another process has decided is not for the cluster's log.
+        // Events that another server decided are not sent to the cluster's log.
         assert!(outbox.bytes() > 0 && outbox.bytes() < text.len());
     }
 

@@ -1,5 +1,5 @@
-//! Lines that wait to be sent to where the cluster keeps its log. They wait while nobody takes them, up to a bound; beyond it
-//! further ones are lost, and the next line says how many.
+//! A bounded buffer of audit lines awaiting delivery to the cluster's log. When it is full, lines are dropped, and the
+//! next line reports how many.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -12,50 +12,48 @@ use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Bytes that wait at most, of each series.
+/// Maximum buffered bytes per series.
 pub(crate) const WAITING_BYTES_MAX: usize = 8 << 20;
-/// Bytes that are sent at a time, of each series.
+/// Maximum bytes per batch.
 const SENT_BYTES_MAX: usize = 1 << 20;
-/// How often what waits is sent.
+/// The delivery interval.
 const SEND_EVERY: Duration = Duration::from_secs(1);
-/// The same where nothing waits: the answer also says what time it is there.
+/// When idle, an empty request is sent after this many intervals, to measure the clock offset.
 const SEND_NOTHING_EVERY: u32 = 15;
-/// How long the last lines may take when the process stops.
+/// Timeout for the final delivery at shutdown.
 const LAST_SENT_WITHIN: Duration = Duration::from_secs(1);
 
-/// Lines that are kept, sealed and removed by themselves, so that there being many of one kind costs none of the other.
+/// A stream of audit lines with its own storage, seals and expiry, so that many reads cannot displace changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, BorshSerialize, BorshDeserialize)]
 pub enum Series {
-    /// What was looked at.
+    /// Reads and listings.
     Reads,
     /// Everything else.
     Changes,
 }
 
 impl Series {
-    /// Both.
     pub const ALL: [Self; 2] = [Self::Reads, Self::Changes];
 
-    /// The one in which events of an action are.
+    /// The series of an action's events.
     pub(super) fn of(action: &str) -> Self {
         if ["read", "list"].contains(&action) { Self::Reads } else { Self::Changes }
     }
 }
 
-/// Lines that follow each other.
+/// Consecutive lines of one series.
 #[derive(Clone, Debug, BorshSerialize, BorshDeserialize)]
 pub struct Batch {
-    /// What they are about.
     pub series: Series,
-    /// Random, anew at each start of the process.
+    /// A random ID, generated at each process start.
     pub run: u32,
-    /// The number of the first line in this run; the others have the next ones.
+    /// The sequence number of the first line within this run.
     pub first: u64,
-    /// Each a JSON object, without the end of the line.
+    /// JSON objects, without newlines.
     pub lines: Vec<Vec<u8>>,
 }
 
-/// What waits. Clones are the same.
+/// The delivery buffer. Clones share it.
 #[derive(Clone, Debug)]
 pub struct Outbox(Arc<Waiting>);
 
@@ -64,7 +62,7 @@ struct Waiting {
     queues: [Mutex<Queue>; 2],
     lost: IntCounter,
     clock_offset: Gauge,
-    /// Asks for a delivery before its turn.
+    /// Requests an immediate delivery.
     hurry: Notify,
     delivered: Notify,
 }
@@ -72,18 +70,18 @@ struct Waiting {
 #[derive(Debug)]
 struct Queue {
     run: u32,
-    /// The number of the line that waits longest.
+    /// The sequence number of the oldest queued line.
     first: u64,
     lines: VecDeque<Vec<u8>>,
     bytes: usize,
-    /// Lines that were lost since the last one.
+    /// Lines dropped since the last one was queued.
     lost: u64,
 }
 
 impl Outbox {
     pub(crate) fn new(lost: IntCounter, clock_offset: Gauge) -> Self {
         let queue = || {
-            // Were it no random number, a line of another run might be taken for a repeated one.
+            // Random, so that lines of a new run are not mistaken for retries.
             let run = getrandom::u32().unwrap_or(0) % 100_000_000;
             let (lines, bytes, lost) = (VecDeque::new(), 0, 0);
             Mutex::new(Queue { run, first: 1, lines, bytes, lost })
@@ -97,7 +95,7 @@ impl Outbox {
         queue.lock()
     }
 
-    /// Adds a line. `lost` makes one that says how many are missing before it.
+    /// Queues a line. If lines were dropped before it, `lost` builds a line that reports the count.
     pub(super) fn push(
         &self,
         series: Series,
@@ -118,17 +116,17 @@ impl Outbox {
         }
     }
 
-    /// Lines were lost before they came here.
+    /// Records lines that were dropped before they reached the outbox.
     pub(super) fn lose(&self, count: u64) {
         self.queue(Series::Changes).lost += count;
     }
 
-    /// How many bytes wait.
+    /// The number of buffered bytes.
     pub(crate) fn bytes(&self) -> usize {
         Series::ALL.iter().map(|series| self.queue(*series).bytes).sum()
     }
 
-    /// Waits until the lines that are waiting now have been delivered.
+    /// Waits until the currently buffered lines have been delivered.
     pub(super) async fn flush(&self) {
         let ends = Series::ALL.map(|series| {
             let queue = self.queue(series);
@@ -144,7 +142,7 @@ impl Outbox {
         }
     }
 
-    /// What is sent next; it waits on until it is [taken out](Self::sent).
+    /// The next batches to send. They stay queued until [acknowledged](Self::sent).
     fn next(&self) -> Vec<Batch> {
         let batch = |series: Series| {
             let queue = self.queue(series);
@@ -172,8 +170,8 @@ impl Outbox {
         self.0.delivered.notify_waiters();
     }
 
-    /// Sends what waits again and again until `stop`, and once more then. `send` gives the time by the clock of whoever took
-    /// it, in ms since the Unix epoch.
+    /// Delivers batches periodically until `stop`, then once more. `send` returns the receiver's clock in ms since the
+    /// Unix epoch.
     pub async fn deliver<F, E>(self, stop: CancellationToken, send: impl Fn(Vec<Batch>) -> F)
     where
         F: Future<Output = Result<u64, E>>,
@@ -213,7 +211,7 @@ impl Outbox {
                 self.compare_clocks(clock_ms, asked.elapsed());
                 self.sent(&batches);
                 idle = 1;
-                // What has come meanwhile waits for its turn, unless it is a lot.
+                // New lines wait for the next interval unless they fill a batch.
                 if self.bytes() < SENT_BYTES_MAX {
                     break;
                 }
@@ -221,7 +219,7 @@ impl Outbox {
         }
         let batches = self.next();
         if !batches.is_empty() {
-            // Who cannot be reached now has more important things to do.
+            // Best effort: do not delay shutdown.
             let _ = timeout(LAST_SENT_WITHIN, send(batches)).await;
         }
     }
@@ -249,8 +247,7 @@ mod tests {
         Some(format!("lost {count}").into_bytes())
     }
 
-    /// Goal: while nobody takes lines, they wait up to a bound, and what is lost is counted and told. Method: more lines than
-    /// there is room for, then all are taken.
+    /// Lines beyond the buffer limit are counted, and reported in a later line.
     #[test]
     fn what_finds_no_room_is_counted_and_told() {
         let (outbox, lost) = outbox();
@@ -272,7 +269,7 @@ mod tests {
         assert_eq!(batches[0].first, 9, "numbers have no gap");
     }
 
-    /// Goal: a line is sent until it is taken, in order and with the same number. Method: the first attempts fail.
+    /// Failed deliveries are retried with the same sequence numbers.
     #[tokio::test]
     async fn lines_are_sent_until_they_are_taken() {
         let (outbox, _) = outbox();

@@ -1,4 +1,4 @@
-//! Metrics that are looked up when somebody asks, not kept up to date all the time.
+//! Collectors whose values are computed at scrape time.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,12 +8,11 @@ use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;
 use prometheus::{CounterVec, GaugeVec, Opts};
 
-/// One value with the values of its labels.
+/// A metric value with its label values.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sample {
     /// In the order of the labels' names.
     pub labels: Vec<String>,
-    /// The value.
     pub value: f64,
 }
 
@@ -31,11 +30,11 @@ enum Family {
     Counters(CounterVec),
 }
 
-/// A metric whose values a function knows.
+/// A metric family whose values come from a callback.
 pub(super) struct Shown {
     family: Family,
     read: Read,
-    /// Two that ask at a time must not see each other's half of the values.
+    /// Serialises scrapes, so that none sees a partly reset family.
     turn: Mutex<()>,
 }
 
@@ -90,10 +89,10 @@ impl Collector for Shown {
     }
 }
 
-/// How much of a bound is used, and the bound.
+/// Returns the amount used and the limit.
 type Usage = Box<dyn Fn() -> (usize, usize) + Send + Sync>;
 
-/// The bounds of a process, each with how much of it is used. Clones are the same list.
+/// A process's resource limits and their usage. Clones share the list.
 #[derive(Clone)]
 pub(super) struct Limits {
     all: Arc<Mutex<Vec<(&'static str, Usage)>>>,
@@ -157,7 +156,6 @@ mod tests {
 
     use crate::observe::metrics::{Metrics, Sample};
 
-    /// Goal: what is shown is what is there when somebody asks. Method: it changes between two scrapes.
     #[test]
     fn values_are_looked_up_for_each_scrape() {
         let metrics = Metrics::new("worker", [], []).unwrap();

@@ -1,8 +1,8 @@
-//! Exporting to a collector by OTLP over gRPC: spans, and the log lines of our own crates.
+//! OTLP export over gRPC of spans and of Coffer's own log lines.
 //!
-//! Nobody waits for the collector: what is to be sent stands in bounded queues, a thread of its own
-//! sends it in batches, what does not fit is dropped, and what cannot be delivered is counted. What the
-//! process knows of its exporter hangs on the tracing subscriber, so there is no other global state.
+//! Callers never wait for the collector: background threads send batches from bounded queues, overflow is dropped, and
+//! failed deliveries are counted. The exporter is reached through the tracing subscriber, so there is no other global
+//! state.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,28 +30,28 @@ use tracing_subscriber::registry::LookupSpan;
 use super::TelemetryError;
 use crate::tls::process_id::ProcessId;
 
-/// Spans, and log lines, that wait to be sent; a few hundred bytes each. Further ones are dropped.
+/// The capacity of the span queue and of the log queue. Items take a few hundred bytes; overflow is dropped.
 const QUEUE_MAX: usize = 2048;
-/// Spans, or log lines, that are sent in one call.
+/// Maximum items per export call.
 const BATCH_MAX: usize = 512;
-/// How long something waits for others to be sent with.
+/// How long an item waits for its batch to fill.
 const BATCH_DELAY: Duration = Duration::from_secs(2);
-/// How long one batch may take to be delivered; connecting included, it is twice that.
+/// Timeout for delivering one batch. Connecting may take as long again.
 const EXPORT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the last spans may take to be delivered when the process stops, and then the last lines.
+/// The flush timeout at shutdown, applied first to spans and then to logs.
 pub(super) const FLUSH_MAX: Duration = Duration::from_secs(2);
-/// Where the log lines of our own crates come from. What libraries say is not for export: it is not
-/// known what stands in it.
+/// The target prefix of Coffer's own log lines. Library logs are not exported, because they might contain sensitive
+/// data.
 const OWN_TARGETS: &str = "coffer";
 
-/// Where traces and logs are sent to, and as whose.
+/// The collector's address and the identity to export under.
 #[derive(Clone, Debug)]
 pub struct Otlp {
     /// The collector's receiver for OTLP over gRPC, `http://host:port`.
     pub endpoint: String,
-    /// What the process does; it exports as the service `coffer-<role>`.
+    /// The server's role. The service name is `coffer-<role>`.
     pub role: &'static str,
-    /// Who the process is, if its volume says so.
+    /// The identity on the server's volume, if any.
     pub instance: Option<ProcessId>,
 }
 
@@ -71,14 +71,14 @@ impl Otlp {
     }
 }
 
-/// Whether a collector can be reached at such an address.
+/// Whether `address` is a valid collector endpoint.
 pub fn is_collector(address: &str) -> bool {
     endpoint_of(address).is_some()
 }
 
 fn endpoint_of(address: &str) -> Option<Endpoint> {
     let endpoint = Endpoint::from_shared(address.to_owned()).ok()?;
-    // Over TLS tonic would ask for certificates of its own, which are not configured anywhere.
+    // Only http: tonic's TLS would need certificates that are not configurable.
     let fits = endpoint.uri().scheme_str() == Some("http") && endpoint.uri().port().is_some();
     fits.then_some(endpoint)
 }
@@ -92,7 +92,7 @@ pub(super) struct Export {
 }
 
 impl Export {
-    /// Starts a thread for spans and one for lines. Nothing is connected yet.
+    /// Starts the span and log export threads. Connects lazily.
     pub(super) fn start(otlp: &Otlp) -> Result<Self, TelemetryError> {
         let invalid = || TelemetryError::InvalidEndpoint { endpoint: otlp.endpoint.clone() };
         let endpoint = endpoint_of(&otlp.endpoint).ok_or_else(invalid)?;
@@ -147,7 +147,7 @@ impl Export {
         })
     }
 
-    /// What the subscriber has to have.
+    /// The layer to add to the subscriber.
     pub(super) fn layer(&self) -> ExportLayer {
         let traces =
             Traces { tracer: self.spans.tracer("coffer"), undelivered: self.undelivered.clone() };
@@ -155,9 +155,9 @@ impl Export {
     }
 
     pub(super) async fn stop(self) {
-        // The exporters need the runtime, so none of its threads may wait for them.
+        // The exporters need the runtime, so do not block its threads on them.
         let stopped = tokio::task::spawn_blocking(move || {
-            // Whoever could be told of a failure has counted it already.
+            // Failures have already been counted.
             let _ = self.spans.shutdown_with_timeout(FLUSH_MAX);
             let _ = self.lines.shutdown_with_timeout(FLUSH_MAX);
         });
@@ -165,7 +165,7 @@ impl Export {
     }
 }
 
-/// The layer that exports lines, and keeps what exports spans.
+/// Exports log lines, and holds the tracer for spans.
 pub(super) struct ExportLayer {
     lines: OpenTelemetryTracingBridge<SdkLoggerProvider, SdkLogger>,
     traces: Traces,
@@ -182,7 +182,7 @@ where
     }
 }
 
-/// What spans are made with, where they are exported.
+/// The tracer for exported spans.
 #[derive(Clone, Debug)]
 pub(crate) struct Traces {
     pub(crate) tracer: SdkTracer,
@@ -190,7 +190,7 @@ pub(crate) struct Traces {
 }
 
 impl Traces {
-    /// That of the present subscriber; none where nothing is exported.
+    /// The current subscriber's tracer; `None` if nothing is exported.
     pub(crate) fn present() -> Option<Self> {
         let traces =
             |dispatch: &Dispatch| Some(dispatch.downcast_ref::<ExportLayer>()?.traces.clone());
@@ -198,7 +198,7 @@ impl Traces {
     }
 }
 
-/// An exporter whose failures are counted, and logged when they begin and when they end.
+/// An exporter that counts failures, and logs when an outage begins and ends.
 #[derive(Debug)]
 struct Counted<E> {
     what: &'static str,

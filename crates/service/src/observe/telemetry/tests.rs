@@ -1,4 +1,4 @@
-//! What a collector gets, and what it never gets, over a real connection.
+//! Tests OTLP export against a local collector, including what must never be exported.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -38,12 +38,12 @@ use crate::observe::metrics::Metrics;
 use crate::process::shutdown::Shutdown;
 use crate::tls::process_id::ProcessId;
 
-/// What stands in a call and must not leave the process.
+/// A marker in call data that must never be exported.
 const CANARY: &str = "canary-7f3a";
 const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const SPAN_ID: &str = "00f067aa0ba902b7";
 
-/// A collector that keeps what it gets.
+/// A collector that records what it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Collected>>);
 
@@ -51,7 +51,7 @@ struct Collector(Arc<Mutex<Collected>>);
 struct Collected {
     spans: Vec<ExportTraceServiceRequest>,
     lines: Vec<ExportLogsServiceRequest>,
-    /// The span that each call with spans named as its parent.
+    /// The `traceparent` header of each span export call.
     parents: Vec<Option<String>>,
 }
 
@@ -95,7 +95,7 @@ impl LogsService for Collector {
     }
 }
 
-/// A process that exports to `address`, for this thread.
+/// Installs an exporter to `address` for this thread.
 fn exporting(address: SocketAddr) -> (Export, DefaultGuard) {
     let otlp = Otlp {
         endpoint: format!("http://{address}"),
@@ -108,8 +108,7 @@ fn exporting(address: SocketAddr) -> (Export, DefaultGuard) {
     (export, guard)
 }
 
-/// Handles calls that go well, that are refused, that nobody knows, and that come often; all carry the
-/// canary wherever a caller can put it.
+/// Handles a successful, a failing, an unknown and a quiet call, each with the canary in every caller-controlled field.
 async fn handle_calls() -> Arc<Metrics> {
     let methods = ["/a.B/Good", "/a.B/Bad", "/a.B/Often"].map(|path| (path.to_owned(), "unary"));
     let service = service_fn(|request: Request<Body>| async move {
@@ -148,7 +147,6 @@ async fn handle_calls() -> Arc<Metrics> {
     metrics
 }
 
-/// Attributes as texts, by name.
 fn texts(attributes: &[KeyValue]) -> BTreeMap<String, String> {
     let text = |value: &Option<AnyValue>| match value.as_ref()?.value.as_ref()? {
         Value::StringValue(text) => Some(text.clone()),
@@ -178,7 +176,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     let mut bytes: Vec<u8> = Vec::new();
     collected.spans.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
     collected.lines.iter().for_each(|sent| sent.encode(&mut bytes).unwrap());
-    assert!(bytes.windows(6).any(|at| at == b"a.B/Go"), "it would not be found");
+    assert!(bytes.windows(6).any(|at| at == b"a.B/Go"), "the search must find exported strings");
     assert!(!bytes.windows(CANARY.len()).any(|at| at == CANARY.as_bytes()), "{collected:?}");
 
     let of_process = collected.spans.iter().flat_map(|sent| &sent.resource_spans);
@@ -222,7 +220,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
         assert_eq!(text, Some(Value::StringValue("something was done".to_owned())));
         assert_eq!(texts(&line.attributes)["parts"], "3");
     }
-    // A line says in which call it was written.
+    // A log line carries the trace and span of its call.
     assert_eq!(lines[0].trace_id, spans[0].trace_id);
     assert_eq!(lines[0].span_id, spans[0].span_id);
 
@@ -230,7 +228,7 @@ async fn a_collector_gets_calls_and_own_lines_and_nothing_of_what_they_are_about
     assert!(text.contains("coffer_telemetry_undelivered_total 0"), "{text}");
 }
 
-/// Any call will do to see what is sent along.
+/// Makes an arbitrary call, to observe the propagated headers.
 async fn call(channel: Channel) {
     let mut client = TraceServiceClient::new(channel);
     client.export(ExportTraceServiceRequest::default()).await.unwrap();
@@ -293,7 +291,7 @@ async fn where_nobody_listens_calls_go_on_and_the_loss_is_counted() {
 
 #[tokio::test]
 async fn a_collector_that_never_answers_does_not_hold_up_the_end() {
-    // It takes connections, for the system does, and says nothing on them.
+    // The kernel accepts connections, but nothing responds on them.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (export, _guard) = exporting(silent.local_addr().unwrap());
     handle_calls().await;
@@ -318,7 +316,7 @@ fn a_second_start_is_harmless_and_a_bad_filter_is_named() {
     assert!(error.to_string().contains("\"coffer=loud\""), "{error}");
 }
 
-/// Goal: `debug` alone is of use to who watches a server; who wants the frames names them.
+/// A bare `debug` suppresses the network libraries, which can still be enabled by name.
 #[test]
 fn a_level_alone_leaves_out_every_frame() {
     assert!(parse("DEBUG").unwrap().to_string().contains("h2=info"));
@@ -333,7 +331,7 @@ fn a_level_alone_leaves_out_every_frame() {
     assert!(parse("no=such=level").is_err());
 }
 
-/// Goal: a level that is typed in another way works, and one that is none does not silence a server.
+/// Aliases are accepted, and an unknown level is an error instead of silencing the log.
 #[test]
 fn levels_are_known_or_refused() {
     for filter in ["info", "warning", "WARN", "info,h2=warning", "coffer_gateway", "off"] {

@@ -1,5 +1,5 @@
-//! New certificates for processes that have one: for the same id, names and key, so that the key stays where it
-//! is, and certificate and key fit together in whatever order files are copied.
+//! Certificate renewal. The ID, names and key stay the same, so the key file never changes and the files can be copied
+//! in any order.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -23,20 +23,20 @@ pub enum RenewalError {
     Unnamed,
     #[error("the certificate of {peer} was not issued by this cluster's CA")]
     Foreign {
-        /// Whom it names.
+        /// The server that the certificate identifies.
         peer: ProcessId,
     },
     #[error(transparent)]
     Issue(#[from] OneBoxError),
 }
 
-/// The certificate that a process has.
+/// A server's current certificate.
 #[derive(Clone, Debug)]
 pub struct Present {
     certificate: CertificateDer<'static>,
     peer: ProcessId,
     validity: Validity,
-    /// Hosts that the next one is good for as well.
+    /// Additional hosts for the renewed certificate.
     also: Vec<String>,
 }
 
@@ -51,19 +51,18 @@ impl Present {
         Ok(Self { certificate, peer, validity, also: Vec::new() })
     }
 
-    /// Whose it is.
     pub const fn peer(&self) -> &ProcessId {
         &self.peer
     }
 
-    /// Has the next one be good for this host as well.
+    /// Adds a host to the renewed certificate.
     pub fn add_host(&mut self, host: &str) {
         if !self.is_for(host) {
             self.also.push(host.to_owned());
         }
     }
 
-    /// Whether it is good for a host name or an IP address, as it is written.
+    /// Whether the certificate lists this host name or IP address literally.
     pub fn is_for(&self, host: &str) -> bool {
         let Ok((_, leaf)) = parse_x509_certificate(&self.certificate) else { return false };
         let named = leaf.subject_alternative_name().ok().flatten();
@@ -77,12 +76,11 @@ impl Present {
         })
     }
 
-    /// From when to when it counts.
     pub const fn validity(&self) -> Validity {
         self.validity
     }
 
-    /// When half of its life is over, which is when it is time for a new one.
+    /// The midpoint of the validity period, when renewal is due.
     pub fn half(&self) -> SystemTime {
         let Validity { start_ms, end_ms } = self.validity;
         UNIX_EPOCH + Duration::from_millis(start_ms.midpoint(end_ms))
@@ -90,8 +88,8 @@ impl Present {
 }
 
 impl OneBoxCa {
-    /// Makes a certificate that says the same as `present`, and what was added to it, for the same key, and counts for
-    /// `life`. One that this authority did not issue, nor another that its file names, is refused.
+    /// Reissues a certificate with the same key and names, plus any added hosts. Rejects one that no CA in this CA's
+    /// file issued.
     pub fn renew(&self, present: &Present, life: Duration) -> Result<String, RenewalError> {
         let peer = &present.peer;
         let foreign = || RenewalError::Foreign { peer: peer.clone() };
@@ -118,7 +116,7 @@ impl OneBoxCa {
                     Some(address) => SanType::IpAddress(address),
                     None => continue,
                 },
-                // Nobody looks for a server, or a process, under other kinds of names.
+                // Other kinds of names are not used to identify servers.
                 _ => continue,
             });
         }

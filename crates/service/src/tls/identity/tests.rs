@@ -16,7 +16,7 @@ fn a_reopened_volume_has_the_same_identity() {
     let (id, key) = {
         let identity = open(dir.path(), None).unwrap();
         assert_eq!(identity.cluster(), None);
-        // It is known without the volume's lock, which is taken here.
+        // The ID is readable while the volume is locked.
         assert_eq!(ProcessIdentity::recorded(dir.path()).as_ref(), Some(identity.process_id()));
         (*identity.id(), identity.public_key())
     };
@@ -92,8 +92,7 @@ fn a_volume_of_another_role_is_refused() {
     assert!(matches!(refused, IdentityError::InvalidRole { .. }), "{refused:?}");
 }
 
-/// Goal: no damage goes unnoticed or is papered over. Method: flip every byte and cut at every
-/// length, and see that opening fails and the file stays what it was.
+/// Flips every byte and truncates at every length. Opening must fail and leave the file unchanged.
 #[test]
 fn a_damaged_file_is_refused_and_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -130,7 +129,7 @@ fn what_a_crash_left_unfinished_is_not_an_identity() {
     assert!(!unfinished.exists());
 }
 
-/// Version 1 is read for ever.
+/// Version 1 must stay readable.
 #[test]
 fn version_1_has_these_bytes() {
     let record = Record {

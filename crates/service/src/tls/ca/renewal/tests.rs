@@ -6,7 +6,7 @@ use crate::tls::{ClientAuth, LiveTls, TlsFiles};
 
 const DAY: Duration = Duration::from_secs(86_400);
 
-/// A process with a certificate of `authority` in `dir`.
+/// Issues a certificate from `authority` into `dir`.
 fn issue(authority: &OneBoxCa, dir: &Path) -> (TlsFiles, Present) {
     let peer = ProcessId::new("storage", [7; 16]).unwrap();
     let files = authority.issue_into(dir, &["one.example", "10.0.0.1", "fd00::1"], &peer).unwrap();
@@ -20,8 +20,7 @@ fn names(certificate: &Present) -> Vec<String> {
     names.value.general_names.iter().map(|name| format!("{name:?}")).collect()
 }
 
-/// Goal: a renewed certificate takes the place of the former one beside the key that is there. Method: one that has
-/// ended is renewed, and the three files are loaded together.
+/// An expired certificate is renewed, and loads together with the existing key.
 #[test]
 fn a_renewed_certificate_fits_the_key_and_says_the_same() {
     let dir = tempfile::tempdir().unwrap();
@@ -40,8 +39,7 @@ fn a_renewed_certificate_fits_the_key_and_says_the_same() {
     assert!(live.expires().unwrap() > SystemTime::now() + 364 * DAY);
 }
 
-/// Goal: nobody gets a certificate by handing in one of their own making. Method: another authority issues one for the
-/// same process; it is renewed only once the authority's file names that one as well.
+/// Another CA's certificate is renewed only once the CA file also lists that CA.
 #[test]
 fn a_certificate_of_another_authority_is_not_renewed() {
     let dir = tempfile::tempdir().unwrap();
@@ -56,14 +54,12 @@ fn a_certificate_of_another_authority_is_not_renewed() {
     fs::write(folder.join("ca.pem"), both).unwrap();
     let pem = OneBoxCa::load(&folder).unwrap().renew(&present, LEAF_LIFE).unwrap();
     fs::write(dir.path().join(CERTIFICATE_FILE), pem).unwrap();
-    // It is the first one that issues.
+    // The first CA in the file is the issuer.
     let renewed = Present::read(&dir.path().join(CERTIFICATE_FILE)).unwrap();
     assert!(authority.renew(&renewed, LEAF_LIFE).is_ok());
     assert!(other.renew(&renewed, LEAF_LIFE).is_err());
 }
 
-/// Goal: no certificate claims to count for longer than the authority that signed it. Method: a life beyond the
-/// authority's.
 #[test]
 fn a_certificate_ends_no_later_than_its_authority() {
     let dir = tempfile::tempdir().unwrap();
