@@ -1,4 +1,4 @@
-//! Who may do what: session proofs and tickets, checked here, asking nobody.
+//! Authorises chunk calls by verifying session proofs and tickets locally.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,27 +17,27 @@ use tonic::{Code, Request, Status};
 use crate::present::Present;
 use crate::sessions::{Refusal, Sessions};
 
-/// Proofs and tickets that may come again.
+/// Capacity of the caches of verified proofs and tickets.
 const REMEMBERED: usize = 16_384;
-/// What a caller is told to wait where more sessions are served than are kept in mind.
+/// Retry hint when the session table is full.
 const OVERLOAD_PAUSE: Duration = Duration::from_secs(5);
 
-/// Whom proofs and tickets have to be for.
+/// The audience that proofs and tickets must name.
 #[derive(Clone, Copy, Debug)]
 pub struct Audience {
-    /// Whose members' tickets count.
+    /// The cluster whose members issue the tickets.
     pub cluster: ClusterId,
-    /// What a session proof has to name: the cluster, or the one peer that it was made for.
+    /// The audience of session proofs: the cluster, or a single peer.
     pub proofs: ClusterId,
 }
 
-/// Knows the keys of the metadata members, those of the descriptor in force.
+/// Provides the keys of the metadata members in the current descriptor.
 pub trait MemberKeys: Send + Sync {
-    /// The key of a member; none where the descriptor does not name it.
+    /// Returns `None` if the descriptor does not list the member.
     fn member_key(&self, member: MemberId) -> Option<PublicKey>;
 }
 
-/// Checks proofs and tickets, each of them once.
+/// Verifies proofs and tickets, and caches the results.
 pub struct Authorizer {
     audience: Audience,
     members: Arc<dyn MemberKeys>,
@@ -47,10 +47,10 @@ pub struct Authorizer {
     tickets: BoundedCache<blake3::Hash, Arc<Admitted>>,
 }
 
-/// A ticket that was checked.
+/// A verified ticket.
 pub struct Admitted {
     ticket: Ticket,
-    /// Bytes stored with it so far.
+    /// Bytes stored with this ticket so far.
     used: AtomicU64,
 }
 
@@ -66,7 +66,6 @@ fn refuse(error: &TicketError) -> Status {
 }
 
 impl Authorizer {
-    /// One that believes what these members sign, by a clock.
     pub fn new(
         audience: Audience,
         members: Arc<dyn MemberKeys>,
@@ -105,11 +104,11 @@ impl Authorizer {
         Ok(proof)
     }
 
-    /// Whether the session of a proof and a ticket that hold is still open, and the ticket counts, as far as is known here.
+    /// Checks that the session is still open and the ticket has not been revoked, as far as this server knows.
     async fn is_open(&self, proof: &SessionProof, ticket: &Ticket) -> Result<(), Status> {
         let served = self.sessions.serve(proof, ticket.expires_unix_ms).await;
         served.map_err(|refusal| match refusal {
-            // Whoever still has access gets another one.
+            // A user who still has access can request a new ticket.
             Refusal::Void => refuse(&TicketError::Expired),
             Refusal::Ended => {
                 tracing::warn!(reason = Reason::SessionClosed.as_str(), "ticket rejected");
@@ -169,12 +168,12 @@ impl Authorizer {
 }
 
 impl Admitted {
-    /// Whose ticket it is.
+    /// The ticket's owner.
     pub fn principal(&self) -> PrincipalId {
         self.ticket.principal
     }
 
-    /// Whether every one of `chunks` may be read.
+    /// Checks that the ticket allows reading all of `chunks`.
     pub fn read(&self, chunks: &[ChunkId]) -> Result<(), Status> {
         for chunk in chunks {
             self.ticket.allows_read(chunk).map_err(|error| refuse(&error))?;
@@ -182,7 +181,7 @@ impl Admitted {
         Ok(())
     }
 
-    /// Takes `bytes` of what may be stored with the ticket.
+    /// Charges `bytes` to the ticket's write allowance.
     pub fn write(&self, bytes: u64) -> Result<(), Status> {
         let Grant::Write { bytes_max, .. } = self.ticket.grant else {
             return Err(refuse(&TicketError::NotAllowed));

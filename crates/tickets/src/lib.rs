@@ -1,8 +1,7 @@
-//! What whoever serves chunks checks before it gives or takes one: the proof of a session, a ticket for it, and whether both
-//! still count. Storage nodes and people's peers do it with this code; none of them asks anybody while a call waits, but for
-//! the first call of a session.
+//! Authorisation of chunk calls on storage nodes and peers: verifies the session proof and the ticket, and checks that
+//! neither is revoked. Only the first call of a session waits for a metadata member.
 //!
-//! What a ticket is good for stands in `coffer_model::ticket`; which sessions have ended, the metadata members say.
+//! `coffer_model::ticket` defines what a ticket grants. The metadata members report which sessions have ended.
 
 mod authorizer;
 mod present;

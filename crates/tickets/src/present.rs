@@ -1,28 +1,28 @@
-//! What time it is for what was signed for a while.
+//! Expiry checks against both the local clock and log time.
 
-/// The present, by which tickets and session proofs are judged: their time is not over if it is not by this machine's
-/// clock **or** by log time.
+/// The current time for checking tickets and session proofs. They are valid if unexpired by the local clock **or** by
+/// log time.
 ///
-/// Neither will do alone. This machine's clock may be wrong, and then it would refuse every client. Log time is
-/// the median of the members' clocks, so no single one moves it; but it never goes back, so once the members' clocks
-/// were ahead for a while, it stays ahead of the tickets that they sign. Both have to be wrong before who is in the
-/// right is refused. What is over counts on only where one of them is behind, as it does where the only clock is.
+/// Neither clock suffices alone. A wrong local clock would reject every client. Log time is the median of the members'
+/// clocks, but it never goes back, so after the members' clocks have run ahead it stays ahead of the tickets that they
+/// sign. A valid credential is rejected only if both clocks are wrong. An expired one is accepted only if a clock is
+/// behind, as it would be with a single clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Present {
-    /// What this machine's clock says, in milliseconds since the Unix epoch.
+    /// The local wall clock, in milliseconds since the Unix epoch.
     pub own_unix_ms: u64,
-    /// Log time; none before a member has answered.
+    /// Log time; `None` until a member has responded.
     pub log_unix_ms: Option<u64>,
 }
 
 impl Present {
-    /// Whether this moment is still to come.
+    /// Whether `unix_ms` is in the future by either clock.
     pub fn is_before(self, unix_ms: u64) -> bool {
         self.own_unix_ms < unix_ms || self.log_unix_ms.is_some_and(|now| now < unix_ms)
     }
 
-    /// Makes a check by this machine's clock, and if something is not of this time by that one, by log time. The first
-    /// refusal is the one that is told.
+    /// Runs `check` with the local clock and, after a time-related error, again with log time. If both fail, returns
+    /// the first error.
     pub fn check<T, E>(
         self,
         check: impl Fn(u64) -> Result<T, E>,

@@ -1,10 +1,9 @@
-//! Sessions this node has served lately, and whether they are still open and their users can open all that they could: members
-//! are asked again and again (`revocations`), so that a ticket is good for seconds after access was lost, not until its time is
-//! over.
+//! Revocation cache for recently served sessions. The members are polled for closed sessions and revoked tickets, so a
+//! ticket stops working seconds after access is lost instead of at its expiry.
 //!
-//! The first call of a session waits for a member's word, but not for long. Where no member answers, a session counts as open
-//! at a storage node, and is not served at a peer. Sessions are known by their keys, which tickets name and proofs prove.
-//! Which certificate a key belongs to is only what a caller says; who says another one later is refused.
+//! The first call of a session waits briefly for a member's response. Without one, a storage node treats the session as
+//! open and a peer rejects it. Sessions are identified by their public keys, which tickets name and proofs
+//! authenticate. The certificate is only the caller's claim; a caller that later presents another one is rejected.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -18,35 +17,34 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// The most sessions that are kept in mind. A caller needs a ticket of a member for each.
+/// Maximum number of tracked sessions. Each requires a ticket signed by a member.
 const SESSIONS_MAX: usize = 65_536;
-/// How long after its last call a session is kept in mind: no ticket is good for longer, also with clocks
-/// that differ as far as they may.
+/// How long a session is tracked after its last call. No ticket lasts longer, even with the maximum clock skew.
 const KEPT_FOR: Duration = Duration::from_secs(5 * 60);
 
-/// How long the first call of a session waits for a member's word.
+/// How long the first call of a session waits for a member's response.
 const FIRST_WAIT: Duration = Duration::from_millis(500);
 
-/// What is known of the sessions.
+/// The revocation state of recently served sessions.
 #[derive(Default)]
 pub struct Sessions {
-    /// For how long a member's word counts; none: until there is another one.
+    /// How long a member's confirmation is valid. `None`: until the next one.
     believed_for: Option<Duration>,
     state: Mutex<State>,
-    /// Somebody waits for an answer about a new session.
+    /// Signalled when a call waits for a new session to be checked.
     wanted: Notify,
-    /// There is an answer.
+    /// Signalled when a member has responded.
     answered: Notify,
 }
 
 #[derive(Default)]
 struct State {
     known: BTreeMap<Key, Known>,
-    /// Up to where the members were asked; the next question goes on from here.
+    /// Cursor of the round-robin polling: the last session queried.
     asked: Option<Key>,
 }
 
-/// A session's public key, in an order.
+/// A session's public key, as an ordered map key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Key([u8; 32]);
 
@@ -54,33 +52,33 @@ struct Known {
     certificate: CertificateHash,
     used: Instant,
     has_ended: bool,
-    /// Tickets that expire then or before do not count.
+    /// Tickets that expire at or before this time are revoked.
     void_until_ms: u64,
-    /// When a member was asked that has answered, or when none has answered in time.
+    /// When the last answered query was sent, or when the first wait timed out.
     checked: Option<Instant>,
 }
 
 /// Why a session is not served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It was closed, or its time is over.
+    /// The session was closed or has expired.
     Ended,
-    /// Its user has lost access to something since the ticket was given.
+    /// The user has lost access to something since the ticket was issued.
     Void,
-    /// No member says whether it is open.
+    /// No member has confirmed that the session is open.
     Unknown,
-    /// There are too many.
+    /// The session table is full.
     TooMany,
 }
 
-/// A question about some sessions.
+/// A batch of sessions to check with a member.
 pub struct Question {
     sessions: Vec<(Key, CertificateHash)>,
     asked: Instant,
 }
 
 impl Question {
-    /// As it is put to a member.
+    /// The sessions in wire format.
     pub fn sessions(&self) -> Vec<wire::ServedSession> {
         let sessions = self.sessions.iter().map(|(key, certificate)| wire::ServedSession {
             certificate: Bytes::copy_from_slice(certificate.as_hash().as_bytes()),
@@ -91,17 +89,17 @@ impl Question {
 }
 
 impl Sessions {
-    /// Sessions of which each has to be confirmed again and again: a member's word counts for so long.
+    /// Creates a cache in which each confirmation expires after `time`.
     pub fn believed_for(time: Duration) -> Self {
         Self { believed_for: Some(time), ..Self::default() }
     }
 
-    /// Notes a call of the session that a proof and a ticket are of, and waits for a member's word if it is the first one.
+    /// Records a call and checks its session and ticket. The first call of a session waits for a member's response.
     pub async fn serve(&self, proof: &SessionProof, expires_ms: u64) -> Result<(), Refusal> {
         let key = Key(*proof.key.as_bytes());
         let answered = self.answered.notified();
         tokio::pin!(answered);
-        // From here on no answer is missed.
+        // Register before checking, so that no notification is missed.
         answered.as_mut().enable();
         if self.note(proof, expires_ms, Instant::now())? {
             return Ok(());
@@ -124,7 +122,7 @@ impl Sessions {
         self.note(proof, expires_ms, Instant::now()).map(|_| ())
     }
 
-    /// Waits until somebody wants to know about a new session.
+    /// Waits until a new session needs checking.
     pub async fn wanted(&self) {
         self.wanted.notified().await;
     }
@@ -133,18 +131,18 @@ impl Sessions {
         self.state().known.get(&key).is_none_or(|known| self.counts(known, Instant::now()))
     }
 
-    /// Whether what a member said of a session still counts.
+    /// Whether the session's last confirmation is still valid.
     fn counts(&self, known: &Known, now: Instant) -> bool {
         let age = known.checked.map(|checked| now.saturating_duration_since(checked));
         age.is_some_and(|age| self.believed_for.is_none_or(|time| age < time))
     }
 
-    /// Notes a call, and says whether a member was asked about the session before.
+    /// Records a call, and returns whether the session has a valid confirmation.
     fn note(&self, proof: &SessionProof, expires_ms: u64, now: Instant) -> Result<bool, Refusal> {
         let key = Key(*proof.key.as_bytes());
         let mut state = self.state();
         if let Some(known) = state.known.get_mut(&key) {
-            // A session has one certificate. Whoever shows another one wants to be asked about something else.
+            // A session has one certificate. Presenting another is an attempt to evade the revocation check.
             if known.has_ended || known.certificate != proof.certificate {
                 return Err(Refusal::Ended);
             }
@@ -172,7 +170,8 @@ impl Sessions {
         Ok(false)
     }
 
-    /// The sessions to ask about next: those that wait for it, then the others in their turn. Says also whether there are more.
+    /// Returns the next batch to check (unchecked sessions first, then the others round-robin), and whether more
+    /// remain.
     pub fn question(&self, now: Instant) -> (Question, bool) {
         let mut state = self.state();
         state.forget(now);
@@ -185,13 +184,13 @@ impl Sessions {
         let in_turn = state.known.range((from, Bound::Unbounded)).filter(open);
         let in_turn = in_turn.filter(|(_, known)| known.checked.is_some()).map(named);
         asked.extend(in_turn.take(SESSIONS_PER_FEED - asked.len()));
-        // A question with room left has come to the end; the next one begins anew.
+        // A partial batch has reached the end, so the next one starts over.
         let has_more = asked.len() == SESSIONS_PER_FEED;
         state.asked = has_more.then(|| asked.last().map(|it| it.0)).flatten();
         (Question { sessions: asked, asked: now }, has_more)
     }
 
-    /// Takes up what a member said: which have ended, and which tickets of the others do not count any more.
+    /// Applies a member's response: the ended sessions, and the revoked tickets of the others.
     pub fn learn(
         &self,
         question: &Question,
@@ -202,7 +201,7 @@ impl Sessions {
         let mut state = self.state();
         for (key, _) in &question.sessions {
             if let Some(known) = state.known.get_mut(key) {
-                // What was said may be older than the answer, but not than the question.
+                // The response reflects a state at least as recent as the query.
                 known.checked = Some(question.asked);
             }
         }
@@ -266,8 +265,8 @@ mod tests {
         assert_eq!(sessions.note(&proof(1, b"c"), 1001, now), Ok(true), "one that was given since");
     }
 
-    /// Goal: whoever has kept a ticket until access was lost reads nothing with it at a node that does not know the session
-    /// yet; where no member answers, the first call is served after a moment.
+    /// A revoked ticket is rejected even by a node that has not seen the session. If no member responds, the first call
+    /// is served after a short wait.
     #[tokio::test(start_paused = true)]
     async fn the_first_call_waits_for_a_member() {
         let sessions = std::sync::Arc::new(Sessions::default());
@@ -286,7 +285,7 @@ mod tests {
         assert_eq!(began.elapsed(), FIRST_WAIT, "only the first one waits");
     }
 
-    /// Goal: a peer that no member speaks to serves nobody, also whom it has served before. Method: one answer, and then none.
+    /// A peer that cannot reach a member stops serving, even sessions that it served before.
     #[tokio::test(start_paused = true)]
     async fn a_word_that_counts_for_a_while_has_to_come_again() {
         let sessions = Sessions::believed_for(Duration::from_secs(2));
@@ -307,13 +306,13 @@ mod tests {
         }
         let (question, _) = sessions.question(now);
         assert_eq!(question.sessions().len(), 3);
-        // Places that are none are left alone.
+        // Out-of-range indices are ignored.
         sessions.learn(&question, &[1, 3, u32::MAX], &[], now);
         assert_eq!(served(&sessions, &proof(0, b"c"), now), Ok(()));
         assert_eq!(served(&sessions, &proof(1, b"c"), now), Err(Refusal::Ended));
         assert_eq!(served(&sessions, &proof(1, b"another"), now), Err(Refusal::Ended));
         assert_eq!(sessions.question(now).0.sessions().len(), 2, "what has ended stays so");
-        // It is forgotten when no ticket of it can be good any more.
+        // The session is dropped once all its tickets must have expired.
         let later = now + KEPT_FOR;
         assert_eq!(served(&sessions, &proof(1, b"c"), later), Err(Refusal::Ended));
         assert!(sessions.question(later).0.sessions().is_empty());
@@ -335,7 +334,7 @@ mod tests {
         for number in 0..count {
             served(&sessions, &proof(number, b"c"), now).unwrap();
         }
-        // First all are new, and each question is about as many as it can be.
+        // All sessions start unchecked, so each batch is as large as possible.
         for _ in 0..3 {
             let (question, _) = sessions.question(now);
             sessions.learn(&question, &[], &[], now);
