@@ -96,7 +96,7 @@ fn needs_token(has_such_field: bool) -> Result<(), Status> {
     Err(status(Code::Unauthenticated, Reason::TokenRequired, text, &[]))
 }
 
-/// Brings the lines of this gateway to the members, until it is told to stop.
+/// Delivers this gateway's audit events to the members until `stop`.
 pub(crate) async fn deliver(outbox: Outbox, members: Arc<Members>, stop: CancellationToken) {
     let send = |batches: Vec<Batch>| {
         let members = Arc::clone(&members);

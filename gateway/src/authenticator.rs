@@ -1,4 +1,4 @@
-//! What every call passes first: the proof of a session.
+//! Verifies the session proof of incoming calls.
 
 use coffer_model::id::ClusterId;
 use coffer_model::session::{CertificateHash, PROOF_HEADER, SessionProof};
@@ -8,16 +8,16 @@ use coffer_service::observe::audit::note;
 use tonic::metadata::BinaryMetadataValue;
 use tonic::{Code, Request, Status};
 
-/// Proofs that were verified and may come again; each is good for a minute.
+/// Capacity of the cache of verified proofs. A proof is valid for a minute.
 const PROOFS_REMEMBERED: usize = 16_384;
 
-/// Checks session proofs, each one once.
+/// Verifies session proofs and caches the results.
 pub(crate) struct Authenticator {
     cluster: ClusterId,
     verified: BoundedCache<Vec<u8>, Verified>,
 }
 
-/// Until when a proof counts, and of which session it is.
+/// The expiry and session of a verified proof.
 #[derive(Clone, Copy)]
 struct Verified {
     expires_unix_ms: u64,
@@ -29,7 +29,7 @@ impl Authenticator {
         Self { cluster, verified: BoundedCache::new(PROOFS_REMEMBERED, None) }
     }
 
-    /// The proof's header value, if it verifies. Whether the session is open is for members to say.
+    /// Verifies the proof and returns its header value. The members check whether the session is still open.
     pub(crate) fn admit<T>(&self, request: &Request<T>) -> Result<BinaryMetadataValue, Status> {
         let refused = |message: &str| {
             status(Code::Unauthenticated, Reason::SessionProofInvalid, message, &[])

@@ -1,5 +1,5 @@
-//! Chunks: what a caller may do is checked and bounded here; how they are spread over storage nodes stands
-//! in `coffer_replication`. The client hashes again what it gets, for it has no reason to believe this process.
+//! The gateway's chunk service: authentication, request limits and admission control. `coffer_replication` distributes
+//! the calls over storage nodes. Clients do not trust the gateway and verify every chunk again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,15 +25,14 @@ use tonic::{Code, Request, Response, Status};
 use crate::authenticator::Authenticator;
 use crate::cluster::Cluster;
 
-/// What a caller is told to wait when too much is under way.
+/// Retry hint when the gateway is overloaded.
 const OVERLOAD_PAUSE: Duration = Duration::from_millis(200);
-/// Answers that lie here until their callers have taken them may have this many times the bytes that may
-/// be under way: slow callers wait for each other, and hold up neither puts nor what is quick.
+/// The budget for responses that clients have not read yet, as a multiple of the in-flight budget. It is separate so
+/// that slow readers delay only each other.
 const UNTAKEN_FACTOR: usize = 4;
-/// A call costs at least this much of what may be under way, however little it carries.
+/// Minimum charge of a call against the in-flight budget.
 const CALL_BYTES_MIN: usize = 4 << 10;
 
-/// The chunk half of the sealed API.
 pub(crate) struct Chunks {
     cluster: Arc<Cluster>,
     authenticator: Arc<Authenticator>,
@@ -57,7 +56,7 @@ impl Chunks {
         Self { cluster, authenticator, in_flight: bound(permits), untaken, served, shutdown }
     }
 
-    /// Shows in the metrics how much of what may be under way is.
+    /// Exports the use of the in-flight budget as metrics.
     pub(crate) fn show_in(&self, metrics: &Metrics) {
         let in_flight = Arc::clone(&self.in_flight);
         let all = in_flight.available_permits();
@@ -65,8 +64,8 @@ impl Chunks {
             .limit("chunk_bytes", move || (all.saturating_sub(in_flight.available_permits()), all));
     }
 
-    /// What the caller is told of a failure. A layout that nodes know already is learnt, and the caller asked
-    /// to come again.
+    /// Converts a failure to a status. If the nodes have a newer layout, refreshes the view and asks the caller to
+    /// retry.
     async fn refused(&self, failure: Failure) -> Status {
         match failure {
             Failure::Refused(refusal) => {
@@ -75,7 +74,7 @@ impl Chunks {
             }
             Failure::Moved => {
                 if let Err(error) = self.cluster.refresh().await {
-                    tracing::debug!(%error, "the cluster did not say where its nodes are");
+                    tracing::debug!(%error, "cannot refresh the cluster view");
                 }
                 let message = "the storage layout has changed; try again";
                 status_with_retry(
@@ -89,7 +88,7 @@ impl Chunks {
         }
     }
 
-    /// Room for `bytes` under way, or a refusal with a hint.
+    /// Reserves `bytes` of the in-flight budget, or fails with a retry hint.
     fn room(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         room_in(&self.in_flight, bytes)
     }

@@ -1,5 +1,5 @@
-//! What the gateway knows of the cluster: the descriptor, the layouts, and where the nodes are. Asked of
-//! the members every two seconds; what was learnt stays in use while no member answers.
+//! The gateway's view of the cluster: descriptor, layouts and node addresses. It is refreshed from the members every
+//! two seconds, and the last view stays in use while none responds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,15 +22,13 @@ use crate::members::{Members, descriptor_from, peer};
 use crate::readiness::Readiness;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// While there is no layout yet: a new cluster is about to have one.
+/// Refresh interval until there is a layout, which a new cluster gets soon.
 const FIRST_REFRESH_EVERY: Duration = Duration::from_millis(200);
-/// How long a node may take for one call, its disk included.
+/// Timeout of a call to a storage node, including its disk I/O.
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
-/// What may be under way to one node. A node that has stopped answering must not hold back the
-/// copies of the others.
+/// Limit on bytes in flight to one node, so that a hung node does not stall writes to the others.
 const NODE_IN_FLIGHT_BYTES: usize = 24 << 20;
 
-/// The cluster.
 pub(crate) struct Cluster {
     id: ClusterId,
     followed: RwLock<Arc<Followed>>,
@@ -53,7 +51,7 @@ impl Cluster {
         Self { id, followed, members, channels, view: RwLock::new(None) }
     }
 
-    /// The view, once there is one.
+    /// The current view. Fails until the first refresh has succeeded.
     pub(crate) fn view(&self) -> Result<Arc<View>, Status> {
         self.view.read().clone().ok_or_else(|| {
             let message =
@@ -62,13 +60,13 @@ impl Cluster {
         })
     }
 
-    /// Keeps the view fresh until shutdown; readiness follows.
+    /// Refreshes the view until shutdown, and reports each success to `readiness`.
     pub(crate) async fn follow(self: Arc<Self>, readiness: Arc<Readiness>, shutdown: Shutdown) {
         loop {
             match self.refresh().await {
                 Ok(()) => readiness.leader_answered(),
                 Err(error) => {
-                    tracing::debug!(%error, "the cluster did not say where its nodes are")
+                    tracing::debug!(%error, "cannot refresh the cluster view")
                 }
             }
             let pause = if self.view().is_ok() { REFRESH_EVERY } else { FIRST_REFRESH_EVERY };
@@ -79,7 +77,7 @@ impl Cluster {
         }
     }
 
-    /// Asks the members how things are now.
+    /// Fetches the descriptors, layouts and node status from the members.
     pub(crate) async fn refresh(&self) -> Result<(), Status> {
         let known = Arc::clone(&self.followed.read());
         let known_number = known.descriptor.number;
@@ -107,7 +105,7 @@ impl Cluster {
         }
         let verify = |signed: &[u8]| followed.verify_layout(signed, &self.id);
         let layout = verify(&records.layout).map_err(|error| damaged(&error))?;
-        // One that is not good only makes fewer chunks found while the layout changes.
+        // Skip invalid previous layouts: that only hides some chunks during a rebalance.
         let former_layouts: Vec<Layout> =
             records.former_layouts.iter().filter_map(|signed| verify(signed).ok()).collect();
         let former = self.view.read().clone();

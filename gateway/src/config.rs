@@ -9,11 +9,10 @@ use coffer_service::grpc::moved::Moved;
 use coffer_service::grpc::server::Origin;
 use coffer_service::tls::TlsFiles;
 
-/// What the pages that may call are named by.
+/// The expected format of `web_origins`, for error messages.
 const WEB_ORIGINS: &str =
     "a list of origins, such as [\"https://files.example.org\"], without a path or a default port";
 
-/// What a gateway reads at its start.
 #[derive(Clone, Debug)]
 pub struct Config {
     /// `listen`: Accepts client connections.

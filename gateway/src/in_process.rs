@@ -1,5 +1,5 @@
-//! The engine's way to the cluster from inside a gateway: the same handlers that answer the sealed API,
-//! called without a connection in between. What they check they check here too.
+//! In-process transport for the gateway's client engine. It calls the handlers of the encrypted API directly, so the
+//! same checks apply.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use tonic::{Code, Request, Response, Status};
 use crate::chunks::Chunks;
 use crate::members::Members;
 
-/// The client engine for the files API. It keeps nothing of a user on this machine's disk.
+/// Creates the client engine for the files API. It stores no user data on disk.
 pub(crate) fn engine(
     cluster: ClusterId,
     descriptor: SignedDescriptor,
@@ -41,7 +41,7 @@ pub(crate) fn engine(
     Engine::over(Arc::new(transport), pinned, StateDir::nowhere())
 }
 
-/// This gateway's own sealed API.
+/// A transport that calls this gateway's own handlers.
 struct InProcess {
     members: Arc<Members>,
     chunks: Arc<Chunks>,
@@ -84,7 +84,8 @@ impl InProcess {
     }
 }
 
-/// A refusal for too many attempts is final here; the caller gets a hint of the gateway's own.
+/// Removes the retry hint from a rate-limit error, so that the engine does not retry. The gateway adds its own hint for
+/// the caller.
 fn without_hint(refused: Status) -> Status {
     let too_many = known_reason(&refused) == Some(Reason::TooManyAttempts);
     if refused.code() == Code::ResourceExhausted && too_many {
@@ -113,7 +114,7 @@ macro_rules! call_handler {
     };
 }
 
-/// What users in gateway custody see of people's machines. They have none themselves.
+/// Peer calls for users in gateway custody, who can see peers but run none.
 impl PeersTransport for InProcess {
     fn is_on_loopback(&self) -> bool {
         false

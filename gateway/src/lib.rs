@@ -1,11 +1,11 @@
-//! The gateway: the door to a cluster for everyone who cannot reach its inside.
+//! The gateway: the entry point for clients that cannot reach the cluster's internal network.
 //!
-//! On the sealed API it sees ciphertext only. Directory and login calls go on to the
-//! metadata members; chunks are placed by the layout and fanned out to storage nodes. It keeps
-//! nothing: any number of gateways serve side by side, and a restarted one has lost nothing.
+//! On the encrypted API it sees only ciphertext. It forwards directory and login calls to the metadata members, and
+//! fans chunks out to storage nodes according to the layout. It is stateless, so any number can run side by side and a
+//! restart loses nothing.
 //!
-//! Who may do what is not decided here. Members check sessions, nodes check tickets; the gateway
-//! only turns away callers whose session proof does not verify, before they cost anything.
+//! It does not authorise calls: members check sessions and nodes check tickets. It only rejects invalid session proofs
+//! early.
 
 mod audit;
 mod authenticator;

@@ -1,7 +1,7 @@
-//! Directory, login and cluster calls: passed on to a metadata member as they are.
+//! Forwards directory, login and cluster calls to a metadata member, with failover.
 //!
-//! Any member takes any call and finds the leader itself. The gateway begins with the leader, as far as it
-//! knows, which saves a hop, and goes on to the others until one answers.
+//! Any member accepts any call and finds the leader itself. The gateway tries the last known leader first, which saves
+//! a hop, and then the others.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -31,20 +31,20 @@ pub(crate) use relay::{descriptor_from, peers};
 use crate::authenticator::Authenticator;
 use crate::serve::Error;
 
-/// How long one member may take to answer before the next is asked. A leader that was cut off
-/// answers nothing; its successor is there after about two seconds.
+/// Timeout before failing over to the next member. A partitioned leader never responds, and its successor is elected in
+/// about two seconds.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A leader that did not answer is asked first again after this long.
+/// How long before an unresponsive leader is preferred again.
 const PREFER_AGAIN_AFTER: Duration = Duration::from_secs(30);
-/// A leader that failed faster than this is cheap to ask again.
+/// A leader that failed faster than this is cheap to retry.
 const QUICK_FAILURE: Duration = Duration::from_millis(100);
 
 /// Channels to all metadata members.
 pub(crate) struct Members {
     connections: RwLock<Arc<[MemberConnection]>>,
     tls: Arc<LiveTls>,
-    /// Members that are elsewhere than the descriptor says.
+    /// Address overrides for members that have moved.
     moved: Moved,
     /// A restored member that the descriptor may not list yet.
     restored: Option<String>,
@@ -52,11 +52,11 @@ pub(crate) struct Members {
     authenticator: Arc<Authenticator>,
 }
 
-/// The member that is asked first: the one that began to lead last, or that answered where it did not.
+/// The member to try first: the newest leader, or the member that responded after a failover.
 #[derive(Default)]
 struct First {
     at: AtomicUsize,
-    /// Who was preferred last because it leads, and when.
+    /// The address of the last preferred leader, and when it was preferred.
     leader: Mutex<Option<(String, Instant)>>,
 }
 
@@ -69,7 +69,7 @@ impl First {
         self.at.store(at, Ordering::Relaxed);
     }
 
-    /// This one answered after those before it had failed, which took `lost`.
+    /// Records a failover to member `at`. The failed attempts took `lost`.
     fn failed_over(&self, at: usize, lost: Duration) {
         self.answered(at);
         if lost < QUICK_FAILURE {
@@ -77,8 +77,8 @@ impl First {
         }
     }
 
-    /// This one leads, as of `now`. The same one is not preferred again at once: a leader that others can reach, but
-    /// not this gateway, would be waited for after every look at the cluster.
+    /// Records the leader. The same leader is not preferred again at once: if only this gateway cannot reach it, every
+    /// refresh would cause another timeout.
     fn leads(&self, at: usize, address: &str, now: Instant) {
         let mut leader = self.leader.lock();
         let is_preferred = leader.as_ref().is_some_and(|(former, since)| {
@@ -90,18 +90,17 @@ impl First {
         }
     }
 
-    /// The leader is preferred again the next time that it is named.
+    /// Lets the next reported leader be preferred immediately.
     fn forget(&self) {
         *self.leader.lock() = None;
     }
 }
 
-/// One member.
 struct MemberConnection {
     id: Option<MemberId>,
     address: String,
     channel: Channel,
-    /// For calls that do not end, which would leave the others no room.
+    /// A separate connection for long-lived streams, which would otherwise exhaust the stream limit.
     streams: Channel,
 }
 
@@ -118,7 +117,7 @@ impl Members {
         Ok(Self { connections, tls, moved, restored, first, authenticator })
     }
 
-    /// Takes up the members of another descriptor.
+    /// Connects to the members of a new descriptor.
     pub(crate) fn follow(&self, members: &[Member]) {
         match connect(members, self.restored.as_deref(), &self.tls, &self.moved) {
             Ok(connections) => {
@@ -129,7 +128,7 @@ impl Members {
         }
     }
 
-    /// Begins with the member at this address, if it has come to lead.
+    /// Prefers the member at `address`, which is reported to be the leader.
     pub(crate) fn prefer(&self, address: &str) {
         if let Some(at) =
             self.connections().iter().position(|connection| connection.address == address)
@@ -142,7 +141,7 @@ impl Members {
         Arc::clone(&self.connections.read())
     }
 
-    /// Calls members one after the other until one answers otherwise than "not here".
+    /// Calls the members in turn until one returns a result other than unavailable or timed out.
     pub(crate) async fn ask<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -150,7 +149,7 @@ impl Members {
         self.ask_by(None, |connection| &connection.channel, call).await
     }
 
-    /// As [`Self::ask`], for a call whose answer goes on.
+    /// Like [`Self::ask`], for streaming calls.
     pub(crate) async fn ask_on<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<T, Status>
     where
         F: Future<Output = Result<T, Status>>,
@@ -180,14 +179,14 @@ impl Members {
             let (at, lost) = ((first + turn) % connections.len(), began.elapsed());
             let answer = contained(call(channel(&connections[at]).clone())).await;
             match answer.map_err(|failure| relayed(&failure)) {
-                // Nobody there, no leader known, or no answer in time.
+                // Unreachable, leaderless or timed out: try the next member.
                 Err(error)
                     if matches!(error.code(), Code::Unavailable | Code::DeadlineExceeded) =>
                 {
                     last = more_telling(last, error);
                 }
-                // The proof is of this time by our own clock, so it is the member's that is wrong. It finds
-                // out by itself, or another one leads soon.
+                // The proof is valid by the gateway's clock, so the member's clock is wrong. It will notice, or another
+                // member will become leader.
                 Err(error) if is_of_another_time(&error) => {
                     let text = "clock skew between this gateway and a metadata member; try again";
                     last = status(Code::Unavailable, Reason::ClocksDiffer, text, &[]);
@@ -262,8 +261,8 @@ impl<M: Clone> Passed<M> {
     }
 }
 
-/// Of two failures the later one, but for what a member says (that there is no leader now, for one) and then none is
-/// reached any more: callers wait less for an election than for a machine.
+/// Prefers the later error, unless only the earlier one came from a member (such as "no leader"). Callers retry sooner
+/// after an election than after a connection failure.
 fn more_telling(former: Status, later: Status) -> Status {
     let is_of_a_member = |failure: &Status| {
         reason_of(failure)
@@ -276,12 +275,12 @@ fn is_of_another_time(refused: &Status) -> bool {
     known_reason(refused) == Some(Reason::SessionProofExpired)
 }
 
-/// The certificate a process must show.
+/// The identity that a server's certificate must contain.
 pub(crate) fn peer(role: &str, id: [u8; 16]) -> ProcessId {
     ProcessId::new(role, id).expect("our role names are valid")
 }
 
-/// An id for the audit log; what is too long to be one is cut.
+/// Formats an ID for the audit log, truncated to 32 bytes.
 fn id_text(bytes: &[u8]) -> String {
     bytes.iter().take(32).map(|byte| format!("{byte:02x}")).collect()
 }
@@ -291,8 +290,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a caller learns that the leader is being replaced also where the one who was asked last is the leader
-    /// that died, and so tries again soon. Method: both orders.
+    /// The caller must learn of an election, and so retry soon, even if the dead leader was tried last.
     #[test]
     fn what_a_member_says_counts_for_more_than_that_another_is_not_there() {
         let failure = |reason| status(Code::Unavailable, reason, "text", &[]);
@@ -308,8 +306,7 @@ mod tests {
         }
     }
 
-    /// Goal: a gateway that cannot reach the leader does not try again after every look at the cluster.
-    /// Method: another member answered, and the same leader is named again; then another one; then long after.
+    /// A gateway that cannot reach the leader does not retry it after every refresh.
     #[test]
     fn a_leader_is_not_preferred_again_at_once() {
         let (first, began) = (First::default(), Instant::now());

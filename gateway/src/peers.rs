@@ -1,5 +1,5 @@
-//! Calls about people's machines. Those of a session with keys of its own are passed on to the metadata members, whose leader
-//! knows who is online; the others are for users who log in here, and go to the engine (`files`).
+//! The peers service. Calls with a session proof are forwarded to the metadata members, whose leader tracks online
+//! peers. Calls with a bearer token go to the files API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +17,10 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::members::{Members, peers};
 
-/// Who comes and goes, as it happens.
+/// A stream of peers going online and offline.
 type PeerEvents = BoxStream<'static, Result<pb::WatchPeersResponse, Status>>;
 
-/// The most streams of one gateway: a connection to a member has room for 1,024.
+/// Maximum watch streams per gateway. A connection to a member allows 1,024.
 const WATCHERS_MAX: usize = 1000;
 const WATCHERS_RETRY: Duration = Duration::from_secs(10);
 
@@ -38,7 +38,7 @@ impl PeerCalls {
     }
 }
 
-/// Whether a call is of a user whose keys are opened here.
+/// Whether the call has a bearer token, as calls of users in gateway custody do.
 pub(crate) fn has_token<M>(request: &Request<M>) -> bool {
     request.metadata().contains_key("authorization")
 }
@@ -90,7 +90,7 @@ impl PeersService for PeerCalls {
         } else {
             self.members.watch_peers(request).await?
         };
-        // It would hold up the end of a gateway.
+        // End the stream at shutdown, which it would otherwise block.
         let stopping = self.shutdown.clone();
         let until = async move {
             stopping.cancelled().await;

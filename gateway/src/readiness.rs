@@ -1,10 +1,8 @@
-//! Whether this gateway wants work: while a leader of the metadata members answers it. Without one no call of a user
-//! can be done, here or at any other gateway.
+//! Readiness: a gateway is ready while a metadata leader responds. Without a leader, no gateway can serve users.
 //!
-//! A balancer sends nobody to a gateway that is not ready, so where all of them say so at once nobody is served,
-//! not even with a refusal that says when to come back. So a gateway waits for longer than any change of leader takes
-//! before it says so, goes on answering whoever comes, and takes it back with the first answer. It stays alive all the
-//! while: starting it again would help nobody.
+//! Load balancers skip unready gateways, so if all became unready at once, clients would not even get a retry hint. A
+//! gateway therefore waits longer than any election before it reports unready, keeps serving meanwhile, and recovers on
+//! the first response. Liveness is unaffected, since a restart would not help.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,21 +12,21 @@ use coffer_service::process::shutdown::Shutdown;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
-/// How long no leader may have answered. The cluster is asked every two seconds; where the leader's machine is gone,
-/// that takes two timeouts of five seconds until its successor is found.
+/// How long the leader may be unreachable. The gateway polls every two seconds, and finding a dead leader's successor
+/// takes two five-second timeouts.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// What is known of the leader's answers.
+/// Signalled on each response from the leader.
 #[derive(Default)]
 pub(crate) struct Readiness(Notify);
 
 impl Readiness {
-    /// A leader has just answered, and all that is needed to serve is known.
+    /// Records that a leader responded and the cluster view is complete.
     pub(crate) fn leader_answered(&self) {
         self.0.notify_one();
     }
 
-    /// Says in `health` how things are, until shutdown.
+    /// Publishes readiness to `health` until shutdown.
     pub(crate) async fn follow(self: Arc<Self>, health: Health, shutdown: Shutdown) {
         loop {
             tokio::select! {
@@ -47,7 +45,7 @@ impl Readiness {
         health.set_not_serving().await;
     }
 
-    /// Waits until a leader answers, or until none has for too long.
+    /// Waits until a leader responds (`true`), or until none has for `SILENCE_MAX` (`false`).
     async fn turned(&self, answers: bool) {
         while timeout(SILENCE_MAX, self.0.notified()).await.is_ok() != answers {}
     }
@@ -59,8 +57,7 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a change of leader takes no gateway out, a lost leader does, and the next answer brings it back at once.
-    /// Method: answers with gaps of all lengths, on a clock of the test's own.
+    /// An election does not make the gateway unready, a long outage does, and the next response restores it.
     #[tokio::test(start_paused = true)]
     async fn a_gateway_is_ready_while_a_leader_answers() {
         let readiness = Readiness::default();

@@ -1,4 +1,4 @@
-//! Starting, serving and stopping.
+//! Gateway startup, service wiring and shutdown.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,19 +53,17 @@ use crate::unreadable::explained;
 pub const ROLE: &str = "gateway";
 
 const TLS_RELOAD_EVERY: Duration = Duration::from_secs(10);
-/// How old what the gateway tells of itself may be.
+/// Refresh interval of the gateway's own process status.
 const LOOK_AT_PROCESS_EVERY: Duration = Duration::from_secs(10);
-/// How long what is under way at shutdown may take.
+/// How long calls in flight may take at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a gateway could not start or go on.
+/// Fatal gateway errors.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     #[error("cannot read the cluster descriptor {}", path.display())]
     ReadDescriptor {
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -79,9 +77,7 @@ pub enum Error {
     Address(#[from] ChannelError),
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
         address: std::net::SocketAddr,
-        /// What the system said.
         #[source]
         source: std::io::Error,
     },
@@ -93,7 +89,7 @@ pub enum Error {
     Serve(#[source] tonic::transport::Error),
 }
 
-/// What is served here. Health can be asked for by each of these names.
+/// The gRPC services. Each name is also a health check target.
 const SERVICES: &[&str] = &[
     AccountServiceServer::<Files>::NAME,
     AdminServiceServer::<Members>::NAME,
@@ -108,12 +104,11 @@ const SERVICES: &[&str] = &[
     TransferServiceServer::<Files>::NAME,
 ];
 
-/// Calls by which people's machines say again and again that they are there.
+/// Periodic keep-alive calls from peers.
 const QUIET: [&str; 2] =
     ["/coffer.v1.PeersService/CheckSessions", "/coffer.v1.PeersService/Heartbeat"];
 
-/// What tools like grpcurl ask for: a description of what is served here, and of the details of a
-/// refusal. A builder makes one service.
+/// gRPC reflection for tools like grpcurl, covering the services and error details. Each builder makes one service.
 fn reflection() -> tonic_reflection::server::Builder<'static> {
     let builder = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(coffer_proto::DESCRIPTORS)
@@ -123,7 +118,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
     SERVICES.iter().fold(builder, |builder, name| builder.with_service_name(*name))
 }
 
-/// Where a file lies; one that is named without a folder lies in the present one.
+/// The parent directory of `file`, or `.` for a bare file name.
 fn folder_of(file: &Path) -> PathBuf {
     match file.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
@@ -131,7 +126,7 @@ fn folder_of(file: &Path) -> PathBuf {
     }
 }
 
-/// Announces the gateway in whichever local networks this machine is in, until `shutdown`. It serves without that.
+/// Announces the gateway on the local networks until `shutdown`. Failures are not fatal.
 async fn keep_announcing(cluster: ClusterId, at: String, shutdown: Shutdown) {
     let what = Announcement { cluster, at, server_name: None };
     loop {

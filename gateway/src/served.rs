@@ -1,4 +1,4 @@
-//! How many bytes went through this gateway, by the API they came or went by.
+//! Counters of the bytes that pass through the gateway, by API and direction.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -6,17 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use coffer_files_api::Served;
 use coffer_service::observe::metrics::{Metrics, MetricsError, Sample};
 
-/// Bytes of both APIs.
 #[derive(Clone, Default)]
 pub(crate) struct AllServed {
-    /// Sealed chunks.
+    /// Encrypted chunks.
     pub(crate) sealed: Arc<Served>,
-    /// Plain content of the files API.
+    /// Plaintext content of the files API.
     pub(crate) files: Arc<Served>,
 }
 
 impl AllServed {
-    /// Counts from zero, shown in `metrics`.
+    /// Creates the counters and registers them in `metrics`.
     pub(crate) fn shown_in(metrics: &Metrics) -> Result<Self, MetricsError> {
         let all = Self::default();
         let shown = all.clone();
@@ -38,7 +37,7 @@ impl AllServed {
     }
 }
 
-/// Prometheus has no other numbers; this one is exact up to nine petabytes.
+/// Prometheus samples are floats, which are exact up to nine petabytes.
 #[allow(clippy::cast_precision_loss)]
 fn as_f64(bytes: u64) -> f64 {
     bytes as f64

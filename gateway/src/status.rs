@@ -1,4 +1,4 @@
-//! The cluster service as clients see it: what members say, and how the gateway does that passed it on.
+//! The client-facing cluster service: the members' status, plus that of this gateway.
 
 use std::sync::Arc;
 
@@ -9,7 +9,6 @@ use tonic::{Request, Response, Status};
 
 use crate::members::Members;
 
-/// The cluster service of this gateway.
 pub(crate) struct ClusterCalls {
     members: Arc<Members>,
     process: Arc<ProcessWatch>,
@@ -49,7 +48,8 @@ impl ClusterService for ClusterCalls {
     }
 }
 
-/// What is told of a process, beside a leader whose clock said `leader_clock_ms` just now; 0 if it did not tell.
+/// Converts a process status, with its clock as an offset from the leader's. The offset is 0 if `leader_clock_ms` is 0
+/// (unknown).
 fn told(process: &ProcessStatus, leader_clock_ms: u64) -> pb::ProcessStatus {
     let ahead_ms = match leader_clock_ms {
         0 => 0,
@@ -68,7 +68,6 @@ fn told(process: &ProcessStatus, leader_clock_ms: u64) -> pb::ProcessStatus {
 mod tests {
     use super::*;
 
-    /// Goal: a gateway's clock is told beside the leader's, and not at all where that is not known.
     #[test]
     fn a_clock_is_told_beside_the_leaders() {
         let process = ProcessStatus {

@@ -1,12 +1,12 @@
-//! Messages that cannot be read. The library answers them before any call is reached, as faults of the server and without
-//! a reason; here they become what they are, a fault of the caller.
+//! Rewrites tonic's errors for undecodable or oversized requests, which have no reason code and blame the server, as
+//! client errors.
 
 use coffer_service::grpc::status::{Reason, reason_of, status};
 use http::Response;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// The same answer, unless it is one that the library has made of a message it could not read. Ours all have details.
+/// Rewrites a decoding error from tonic, recognised by its lack of details. Other responses pass unchanged.
 pub(crate) fn explained(answer: Response<Body>) -> Response<Body> {
     let Some(bare) = Status::from_header_map(answer.headers()) else { return answer };
     if !bare.details().is_empty() {

@@ -59,7 +59,7 @@ impl Members {
     }
 }
 
-/// What the audit log says that a read is about; none for the methods that need no session.
+/// The audit log's object for a read; `None` for methods that need no session.
 fn object_of(method: Method, message: Bytes) -> Option<String> {
     let object = match method {
         Method::Read => decode_message(message)
